@@ -57,7 +57,7 @@ fn the_page_holds_the_admission_table() {
     for &hazard in Hazard::ALL {
         let cell = |verdict| {
             let (matching, others): (Vec<Operation>, _) =
-                Operation::ALL.iter().partition(|operation| operation.under(hazard) == verdict);
+                Operation::ALL.iter().partition(|operation| operation.verdict_under(hazard) == verdict);
             if others.len() < 5 { format!("all except {}", join_names(others)) } else { join_names(matching) }
         };
         let _ =

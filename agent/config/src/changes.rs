@@ -63,7 +63,7 @@ impl ConfigWatcher {
     }
 
     /// The current warnings about the settings. The files are checked every few seconds.
-    pub fn why(&mut self, now: Instant) -> Vec<Why> {
+    pub fn poll_warnings(&mut self, now: Instant) -> Vec<Why> {
         if self.checked_at.is_none_or(|checked_at| now - checked_at >= CHECK_INTERVAL) {
             self.checked_at = Some(now);
             self.check();
@@ -149,9 +149,9 @@ mod tests {
         let env = Env::of(&[("MUSTER_TOKEN", "a-token-for-tests-only-0123456789")]);
         let loaded = load(root.path(), &env, &Flags::default()).unwrap_or_else(|errors| panic!("{errors}"));
         let mut watch = ConfigWatcher::of(&NoK3sFiles, root.path(), env, &Flags::default(), &loaded);
-        assert_eq!(watch.why(Instant::ZERO + CHECK_INTERVAL)[0].rule, "configuration-unprotected");
+        assert_eq!(watch.poll_warnings(Instant::ZERO + CHECK_INTERVAL)[0].rule, "configuration-unprotected");
         mode(0o644);
-        assert_eq!(watch.why(Instant::ZERO + 2 * CHECK_INTERVAL), Vec::new());
+        assert_eq!(watch.poll_warnings(Instant::ZERO + 2 * CHECK_INTERVAL), Vec::new());
     }
 
     /// A watcher of valid settings, and a function that replaces them.
@@ -175,7 +175,7 @@ mod tests {
         let (mut watch, _files) = watched();
         watch.change_warning = Some(Why::new(Rule::ConfigurationChanged, "Input/output error", ""));
         watch.is_invalid = true;
-        assert_eq!(watch.why(Instant::ZERO + CHECK_INTERVAL), []);
+        assert_eq!(watch.poll_warnings(Instant::ZERO + CHECK_INTERVAL), []);
     }
 
     /// A machine that is parked by wrong settings, and is in no cluster, restarts when they are corrected.
@@ -191,7 +191,7 @@ mod tests {
         ] {
             write(text);
             now += CHECK_INTERVAL;
-            watch.why(now);
+            watch.poll_warnings(now);
             assert_eq!((watch.is_outdated(true), watch.is_outdated(false)), (anew, false), "{text}");
         }
     }
@@ -204,7 +204,7 @@ mod tests {
             text.into_iter().for_each(&write);
             now += CHECK_INTERVAL;
             watch
-                .why(now)
+                .poll_warnings(now)
                 .iter()
                 .map(|why| format!("{}: {}; {}", why.rule, why.detail, why.next))
                 .collect::<Vec<_>>()

@@ -51,7 +51,8 @@ pub use check::K3S_TCP_PORTS;
 #[cfg(any(test, feature = "testing", fuzzing))]
 pub use check::k3s_keys::can_be_flag;
 pub use check::k3s_keys::{
-    argument_name, deciding_argument, find_misspelt_flags as misspelt_k3s_keys, refused as refused_k3s_keys,
+    argument_name, deciding_argument, find_misspelt_flags as misspelt_k3s_keys,
+    list_refused_keys as refused_k3s_keys,
 };
 #[cfg(any(test, feature = "testing", fuzzing))]
 pub use check::names::is_flag;
@@ -59,7 +60,7 @@ pub use check::names::{k3s_version, node_name, node_name_of_host};
 pub use check::words::nearest_row;
 pub use effective::{Effective, Overridden, Setting, Sources, find_setting};
 pub use explicit::{ExplicitSetting, explicit_settings_with};
-pub use keys::describe::{all_keys, key_of_flag, with_key_help};
+pub use keys::describe::{describe_all_keys, key_of_flag, with_key_help};
 pub use keys::group_keys::{
     ConflictingKey, is_cluster_wide_flag, is_permanent, list_conflicting_keys, networks, texts,
 };

@@ -261,7 +261,7 @@ pub fn load_with(
     notes.extend(
         tolerated.iter().filter(|doubt| doubt.describe_insecure_file().is_none()).map(ConfigError::note),
     );
-    remarks.extend(tolerated.iter().filter_map(Remark::of_doubt));
+    remarks.extend(tolerated.iter().filter_map(Remark::of_error));
     match (checked_settings, source) {
         (Ok(mut settings), Some(token_source)) if other_problems.is_empty() => {
             if has_database && settings.k3s.datastore.is_none() {

@@ -137,7 +137,7 @@ impl Merged {
         }
     }
 
-    pub(super) fn whole(&self, key: Key) -> Option<u64> {
+    pub(super) fn whole_number(&self, key: Key) -> Option<u64> {
         match self.values.get(&key) {
             Some(SourcedValue { value: Value::Whole(number), .. }) => Some(*number),
             _ => None,

@@ -22,7 +22,7 @@ pub struct Remark {
 
 impl Remark {
     /// The remark for an error about one key's value. `None` for other errors, such as those about a file.
-    pub(super) fn of_doubt(error: &ConfigError) -> Option<Self> {
+    pub(super) fn of_error(error: &ConfigError) -> Option<Self> {
         let (ConfigError::Refused { key, .. } | ConfigError::Unfit { key, .. }) = error else { return None };
         Some(Self { key: key.clone(), text: error.to_string() })
     }

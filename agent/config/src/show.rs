@@ -65,8 +65,8 @@ pub(super) fn masked_text(key: Key, text: &str) -> String {
 
 /// How many machines must agree to create a cluster if `founders` is not set, and how that number is derived.
 fn default_votes(merged: &Merged) -> (Option<u64>, &'static str) {
-    let servers = merged.whole(Key::Servers);
-    match merged.whole(Key::Machines).map(|machines| machines / 2 + 1) {
+    let servers = merged.whole_number(Key::Servers);
+    match merged.whole_number(Key::Machines).map(|machines| machines / 2 + 1) {
         Some(votes) if Some(votes) > servers => (Some(votes), "more than half of machines"),
         _ => (servers, "as many as servers"),
     }

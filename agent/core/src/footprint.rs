@@ -8,7 +8,7 @@ pub struct Purpose {
     pub why: &'static str,
     /// The setting that prevents it; empty if there is none.
     pub stopped_by: &'static str,
-    pub undone: &'static str,
+    pub how_to_undo: &'static str,
 }
 
 /// The verbs of Kubernetes's audit log.

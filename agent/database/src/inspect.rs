@@ -59,8 +59,8 @@ async fn inspect_missing_database(address: &DatabaseAddress) -> Result<DatabaseS
         release,
         revision: 0,
         raised_revision: 0,
-        encrypts: None,
-        restored: false,
+        encrypts_secrets: None,
+        was_restored: false,
     };
     let mut session = match Session::open_server(address).await {
         Ok(session) => session,
@@ -119,14 +119,14 @@ async fn inspect_existing_database(session: &mut Session, token: &str) -> Result
     Ok(DatabaseSeen {
         keys,
         cluster,
-        encrypts,
+        encrypts_secrets: encrypts,
         founder,
         backed_up_unix,
         faults,
         release,
         revision,
         raised_revision,
-        restored: false,
+        was_restored: false,
     })
 }
 

@@ -70,7 +70,7 @@ pub struct SweepOrder {
 
 impl SweepOrder {
     pub fn over(networks: Vec<Cidr>, seed: u64) -> Self {
-        let total: u64 = networks.iter().map(|network| network.hosts()).sum();
+        let total: u64 = networks.iter().map(|network| network.host_count()).sum();
         let mut step = ((seed >> 32) % total.max(1)) | 1;
         while gcd(step, total.max(1)) != 1 {
             step += 1;
@@ -94,10 +94,10 @@ impl Iterator for SweepOrder {
         let mut index = (self.start + self.next * self.step) % self.total;
         self.next += 1;
         for network in &self.networks {
-            if index < network.hosts() {
+            if index < network.host_count() {
                 return network.host(index);
             }
-            index -= network.hosts();
+            index -= network.host_count();
         }
         None
     }
@@ -115,9 +115,9 @@ impl Source for Sweep {
             (1 << 16) * self.settings.networks.len().max(1) as u64 / u64::from(self.settings.rate.max(1));
         let pace = Pace {
             timeout: Duration::from_secs(longest_pass_secs + 5),
-            first: Duration::from_secs(2),
-            longest: Duration::from_secs(60),
-            settled: Duration::from_secs(1_800),
+            first_pause: Duration::from_secs(2),
+            longest_pause: Duration::from_secs(60),
+            settled_pause: Duration::from_secs(1_800),
         };
         SourceKind { name: "sweep", origin: Origin::Authenticated, pace }
     }
@@ -229,7 +229,7 @@ impl Sweep {
                 SweepNetwork::Local | SweepNetwork::LocalIfPrivate => self.routes.local_network(own_ip)?.0,
                 SweepNetwork::Explicit(network) => *network,
             };
-            if let Some(reason) = network.unfit_for_sweep() {
+            if let Some(reason) = network.find_sweep_obstacle() {
                 return Err(Failure::new(format!("{network}: {reason}")));
             }
             if !networks.iter().any(|known| known.overlaps(network)) {

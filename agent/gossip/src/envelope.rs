@@ -84,7 +84,7 @@ pub(super) fn read_header(datagram: &[u8]) -> Option<(SessionRef, u64)> {
 }
 
 /// Parses the decrypted payload: the kind byte, an optional cookie, and the body. `None` for an unknown kind.
-pub(super) fn read_plain(session: SessionRef, counter: u64, plain: &[u8]) -> Option<Unsealed<'_>> {
+pub(super) fn parse_plaintext(session: SessionRef, counter: u64, plain: &[u8]) -> Option<Unsealed<'_>> {
     let (first, rest) = plain.split_first()?;
     let kind = first & !WITH_COOKIE;
     let (cookie, body) = if first & WITH_COOKIE == 0 {

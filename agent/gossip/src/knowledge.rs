@@ -12,7 +12,7 @@ use muster_core::gossip::{Claim, MAX_GOSSIP_MEMBERS, OwnClaimEcho, Peer, PeerVie
 use muster_core::types::NodeId;
 use ring::digest::{SHA256, digest};
 
-use super::quiet::messages::{Listed, digest_of_value};
+use super::quiet::messages::{ListedMachine, digest_of_value};
 
 /// Key of the claim in a node's gossip state.
 pub(super) const CLAIM: &str = "c";
@@ -142,7 +142,7 @@ impl Knowledge {
     }
 
     /// Adopts the list of live machines from a member that this node has polled. Returns whether anything changed.
-    pub(super) fn set_live_members(&mut self, listed: &[Listed]) -> bool {
+    pub(super) fn set_live_members(&mut self, listed: &[ListedMachine]) -> bool {
         let mut changed = false;
         for entry in self.entries.values_mut() {
             let digest = digest_of_value(&entry.value);

@@ -15,7 +15,7 @@ pub struct Mailbox(pub(crate) Arc<TransportState>);
 
 impl Mailbox {
     pub async fn send(&self, to: SocketAddr, message: &[u8]) -> io::Result<()> {
-        self.0.write(to, &[MAIL_PREFIX, message].concat(), self.0.common_key_scope()).await
+        self.0.send_message(to, &[MAIL_PREFIX, message].concat(), self.0.common_key_scope()).await
     }
 
     /// Subscribes to the messages that arrive from now on.

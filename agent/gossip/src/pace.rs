@@ -85,7 +85,7 @@ impl SessionRenewal {
     }
 
     /// Whether a new session is due. If so, it counts as started.
-    pub(super) fn is_due(&mut self, now: types::Instant, wall_ms: i64) -> bool {
+    pub(super) fn start_if_due(&mut self, now: types::Instant, wall_ms: i64) -> bool {
         let clock_offset = clock_offset(now, wall_ms);
         let has_clock_jumped = clock_offset.abs_diff(self.clock_offset) > MAX_CLOCK_JUMP_MS;
         self.clock_offset = clock_offset;
@@ -182,14 +182,14 @@ mod tests {
         let wall_ms = 1_790_000_000_000;
         let mut renewal = SessionRenewal::new(at(100), wall_ms);
         assert!(
-            (1..1_000_i64).all(|n| !renewal.is_due(at(100 + n.unsigned_abs()), wall_ms + 1_001 * n)),
+            (1..1_000_i64).all(|n| !renewal.start_if_due(at(100 + n.unsigned_abs()), wall_ms + 1_001 * n)),
             "corrected bit by bit"
         );
-        assert!(renewal.is_due(at(1_101), wall_ms + 7_200_000), "restored two hours later");
-        assert!(!renewal.is_due(at(1_102), wall_ms + 7_201_000), "once");
-        assert!(renewal.is_due(at(1_103), wall_ms - 7_201_000), "the other way");
+        assert!(renewal.start_if_due(at(1_101), wall_ms + 7_200_000), "restored two hours later");
+        assert!(!renewal.start_if_due(at(1_102), wall_ms + 7_201_000), "once");
+        assert!(renewal.start_if_due(at(1_103), wall_ms - 7_201_000), "the other way");
         assert!(
-            renewal.is_due(at(1_103 + 4 * 3_600), wall_ms - 7_201_000 + 4 * 3_600_000),
+            renewal.start_if_due(at(1_103 + 4 * 3_600), wall_ms - 7_201_000 + 4 * 3_600_000),
             "a clock that nobody corrects"
         );
     }

@@ -55,7 +55,7 @@ impl PendingMessages {
     }
 
     /// Whether anything was sent to an address recently.
-    pub(super) fn has_written_to(&self, now: Instant, address: &SocketAddr) -> bool {
+    pub(super) fn has_recently_sent_to(&self, now: Instant, address: &SocketAddr) -> bool {
         self.by_address.get(address).is_some_and(|last| is_recent(last, now))
     }
 

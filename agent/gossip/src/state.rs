@@ -48,7 +48,7 @@ pub(super) struct GossipState {
     pub(super) view: watch::Sender<Arc<PeerView>>,
     pub(super) republished: Notify,
     /// The keys for polls and their replies, which form a directory of the members.
-    pub(super) directory: Option<DirectoryKeys>,
+    pub(super) directory_keys: Option<DirectoryKeys>,
     pub(super) address: SocketAddr,
     /// Whether this node gossips. Otherwise it polls members.
     pub(super) gossips: watch::Sender<bool>,
@@ -107,7 +107,7 @@ impl GossipState {
         view.is_invited = poll_results.invited;
         view.are_polls_unanswered = poll_results.unanswered;
         view.is_polling = !*self.gossips.borrow();
-        (view.is_token_retired, view.orphan) = self.transport.read_refusals();
+        (view.is_token_retired, view.orphaned_reporter) = self.transport.read_refusals();
         // An orphan is an agent that knows no live server. It says so when it refuses a peer's retired token.
         self.transport.sealer().is_orphan =
             is_no_server && view.live().all(|claim| claim.role != Role::Server);

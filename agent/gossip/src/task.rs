@@ -127,7 +127,7 @@ impl Gossip {
                 poll_sender,
                 config.interval,
             )),
-            directory: config.directory,
+            directory_keys: config.directory,
             address: advertise,
             gossips: watch::Sender::new(config.gossips),
             poll_queue: tokio::sync::Mutex::new(poll_receiver),

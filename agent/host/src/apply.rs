@@ -112,7 +112,7 @@ async fn apply_under_lock<M: Machine>(
 ) -> Result<Vec<StepReport>, HostError> {
     // Read again, because another process may have changed it before this one had the lock.
     let mut journal = JournalFile::load(machine)?;
-    journal.finish_open(machine)?;
+    journal.resolve_interrupted(machine)?;
     let mut reports = Vec::new();
     let mut steps = plan.steps.as_slice();
     while let Some(step) = steps.first() {

@@ -5,7 +5,7 @@ use muster_core::types::{Known, chain};
 use crate::facts::firewall::parse_ufw;
 use crate::facts::sysctl::collapse_whitespace;
 use crate::facts::{kernel, swap};
-use crate::probe::{package_there, sysctl_value};
+use crate::probe::{probe_package, sysctl_value};
 use crate::{Change, Tree};
 
 /// Whether the host has the state from before a change, or from after it.
@@ -42,7 +42,7 @@ pub(super) fn change_state(tree: &Tree, change: &Change) -> ChangeState {
             let loaded = tree.read_text("/proc/modules").map(|text| kernel::parse_modules(&text));
             loaded.map(|loaded| if loaded.contains(name) { After } else { Before })
         }
-        Change::Package { package, .. } => package_there(tree, *package).map(|()| After),
+        Change::Package { package, .. } => probe_package(tree, *package).map(|()| After),
         Change::Ufw { rule } => {
             // Each rule is in the file of its address family, or in both.
             let has_rule = |path| tree.read_text(path).map(|text| parse_ufw(&text).contains(rule));

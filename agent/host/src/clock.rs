@@ -22,7 +22,7 @@ const HELPER_UNIT_PROPERTIES: [&str; 5] = [
 ];
 
 /// The clock's synchronisation according to the kernel, or to chrony if the kernel says "not synchronised".
-pub async fn clock() -> Known<ClockSync> {
+pub async fn read_clock_sync() -> Known<ClockSync> {
     let kernel_answer = ask_kernel().await;
     if kernel_answer.yes().is_none_or(|clock| clock.synchronised) {
         return kernel_answer;

@@ -55,7 +55,7 @@ impl JournalFile {
     }
 
     /// Writes the missing result of each interrupted change, by checking on the host whether it took effect.
-    pub(super) fn finish_open<M: Machine>(&mut self, machine: &mut M) -> Result<(), HostError> {
+    pub(super) fn resolve_interrupted<M: Machine>(&mut self, machine: &mut M) -> Result<(), HostError> {
         let interrupted: Vec<_> = self.journal.entries().filter(|entry| !entry.done).cloned().collect();
         for entry in interrupted {
             if let Change::File { path, .. } = &entry.change

@@ -46,7 +46,7 @@ impl K3sOptions {
     }
 
     /// The files that the control plane's arguments tell it to read, and that are missing on this machine.
-    pub(super) fn lacking_files(&self, paths: &Paths) -> Vec<String> {
+    pub(super) fn find_missing_files(&self, paths: &Paths) -> Vec<String> {
         let keys = ["kube-apiserver-arg", "kube-controller-manager-arg", "kube-scheduler-arg"];
         let lists = self.0.iter().flat_map(|options| keys.iter().filter_map(|key| options.get(*key)));
         let files_read = lists.flat_map(items).filter_map(Value::as_str).filter_map(|argument| {
@@ -91,7 +91,7 @@ pub(super) fn read_kubelets(settings: &Settings, k3s: &K3sSettings, paths: &Path
     let mut kubelets = Vec::new();
     for table in options_by_role(settings, k3s) {
         let flags = KubeletFlags::with_drop_ins(merge(std::iter::once(table)).get("kubelet-arg"), paths);
-        let with_files = KubeletConfig::compute(paths, flags.clone(), Layers::Owners);
+        let with_files = KubeletConfig::compute(paths, flags.clone(), Layers::OperatorOnly);
         kubelets.push(with_files.unwrap_or_else(|_| KubeletConfig::of_flags(flags)));
     }
     kubelets
@@ -155,8 +155,12 @@ mod tests {
         settings.k3s.server_config.insert("kube-apiserver-arg".into(), arguments.into());
         put(root.path(), "/etc/rancher/k3s/config.yaml.d/10-own.yaml", "kube-apiserver-arg+: [v=2]\n");
         let finding = || {
-            let lacking_files = K3sOptions::read(&settings, &settings.k3s, &paths).lacking_files(&paths);
-            let wanted = HostRequirements { lacking_files, k3s_runs: true, ..HostRequirements::default() };
+            let lacking_files = K3sOptions::read(&settings, &settings.k3s, &paths).find_missing_files(&paths);
+            let wanted = HostRequirements {
+                missing_server_files: lacking_files,
+                k3s_runs: true,
+                ..HostRequirements::default()
+            };
             let all = plan(&probe_as(&Tree::new(root.path()), Scope::Live), &wanted).findings;
             all.into_iter().find(|one| one.row == "server-files")
         };

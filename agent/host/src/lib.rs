@@ -52,14 +52,14 @@ pub mod testing;
 mod tests;
 
 pub use apply::{PreparationResult, StepOutcome, StepReport, apply, prepare};
-pub use clock::clock;
+pub use clock::read_clock_sync;
 pub use content::{Content, FileState};
 pub use doctor::{Diagnosis, Identity, SuitableRole, diagnose, render_diagnosis};
 pub use error::HostError;
 pub use examine::{
     Obstacles, ProbeTarget, certificates, check_ports, disk_free, examine, find_start_obstacles, paths,
 };
-pub use facts::examined::{fitness, shortcomings};
+pub use facts::examined::{fitness, list_violated_limits};
 pub use facts::{
     ActiveSwap, CertificateValidity, Cgroups, FileFacts, HostFacts, HostUnit, InitLimits, Link, Listener,
     LiveFacts, OsRelease, PeerAnswer, PeerPathMtu, PortAnswer, Scope, SlowCheckResults, SysctlFile,

@@ -108,7 +108,7 @@ pub struct HostRequirements {
     /// Whether both Traefik and ServiceLB are enabled.
     pub has_ingress: bool,
     /// The files that the servers' flags name and this machine lacks.
-    pub lacking_files: Vec<String>,
+    pub missing_server_files: Vec<String>,
     pub limits: Limits,
     pub interface: Option<String>,
     /// The wanted numbers of servers and founders, for the doctor.
@@ -200,7 +200,7 @@ impl HostRequirements {
             k3s_version: settings.k3s.version.clone(),
             flannel_backend: settings.k3s.flannel_backend.clone(),
             has_ingress: shadowed_ports::has_ingress(&k3s.disable, &options),
-            lacking_files: options.lacking_files(&paths),
+            missing_server_files: options.find_missing_files(&paths),
             options,
             shutdown_period: shutdown_periods.max().unwrap_or(DEFAULT_SHUTDOWN_GRACE),
             manages_reboots: settings.healing.reboots != Reboots::ByHand,

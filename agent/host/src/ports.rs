@@ -186,7 +186,7 @@ pub(crate) fn port_range(first: u16, last: u16, separator: char) -> String {
 }
 
 /// Whether a rule of ufw opens a port that only nodes may reach.
-pub(crate) fn opens_node_port(rule: &str) -> bool {
+pub(crate) fn opens_node_only_port(rule: &str) -> bool {
     PORTS.iter().filter(|port| port.is_only_for_nodes).any(|port| {
         let range = port_range(port.first.unwrap_or(port.last), port.last, ':');
         rule == format!("{range}/{}", port.protocol.word()) || rule.ends_with(&format!(" port {range}"))

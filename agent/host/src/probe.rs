@@ -14,10 +14,10 @@ use muster_core::types::{Known, try_known};
 pub use self::live::upstream_name_servers;
 pub use self::live::{container, k3s_process};
 pub(super) use self::live::{
-    default_route, forwarding as switches, is_bridge_of_pods, probe_module_effect, read_metadata_block,
-    routes, sysctl_value,
+    default_route_interface, forwarding as switches, is_bridge_of_pods, probe_module_effect,
+    read_metadata_block, routes, sysctl_value,
 };
-use self::services::{is_openrc, multipath_spares_disks, read_enabled_units, read_firewalls};
+use self::services::{is_openrc, multipath_excludes_disks, read_enabled_units, read_firewalls};
 use crate::facts::{firewall, kernel, swap, sysctl};
 use crate::{
     FIREWALLD_FILES, FSTAB, FileFacts, FileState, HostFacts, HostUnit, Listener, LiveFacts, Scope,
@@ -38,7 +38,7 @@ pub fn probe_with(tree: &Tree, scope: Scope, data_dir: Option<&Path>) -> HostFac
 
 pub(super) fn read_data_dir(tree: &Tree, facts: &mut HostFacts, data_dir: Option<&Path>) {
     if let (Some(live), Some(data_dir)) = (&mut facts.live, data_dir) {
-        live.noexec = live::noexec(tree, data_dir);
+        live.noexec = live::find_noexec_mount(tree, data_dir);
         live.images_mount = live::images_mount(tree, data_dir);
         live.containerd_template = live::containerd_template(tree, data_dir);
     }
@@ -118,9 +118,9 @@ fn files(tree: &Tree, scope: Scope) -> FileFacts {
         ufw_muster_rules: ufw_rules(tree, firewall::parse_own_ufw),
         firewalld_policies: FIREWALLD_FILES.map(|path| tree.file_state(path)),
         sudo_path_file: sudo_path_file(tree),
-        multipath_excludes_disks: multipath_spares_disks(tree),
+        multipath_excludes_disks: multipath_excludes_disks(tree),
         package_manager: manager(tree),
-        packages: Package::ALL.map(|package| (package, package_there(tree, package))).into(),
+        packages: Package::ALL.map(|package| (package, probe_package(tree, package))).into(),
         selinux_policy: any_there(
             tree,
             &[
@@ -143,7 +143,7 @@ fn ufw_rules(tree: &Tree, parse: fn(&str) -> BTreeSet<String>) -> Known<BTreeSet
     }
 }
 
-pub(super) fn package_there(tree: &Tree, package: Package) -> Known<()> {
+pub(super) fn probe_package(tree: &Tree, package: Package) -> Known<()> {
     any_there(tree, package.programs())
 }
 
@@ -323,7 +323,7 @@ fn read_other_sysctl_files(tree: &Tree, scope: Scope) -> Known<Vec<SysctlFile>> 
             }
         }
     }
-    let mut files = sysctl::in_order(files);
+    let mut files = sysctl::sort_in_boot_order(files);
     // Only OpenRC reads this file itself. systemd does not, though Debian links to it from sysctl.d.
     if is_openrc(tree)
         && let Known::Yes(text) = tree.read_text("/etc/sysctl.conf")

@@ -58,7 +58,7 @@ mod tests {
         let script = format!("#!/bin/sh\ntouch {}/ran\necho k3s version {LOCAL}\n", directory.display());
         fs::write_volatile(&binary, script.as_bytes(), 0o644).unwrap();
         let sum = sum_of_file(&binary).await.unwrap().unwrap();
-        fs::write_volatile(&directory.join(arch.sums()), sum.as_bytes(), 0o644).unwrap();
+        fs::write_volatile(&directory.join(arch.checksum_file_name()), sum.as_bytes(), 0o644).unwrap();
         let sources =
             vec![BinarySource::Path(directory.join("absent")), BinarySource::Path(directory.into())];
         let defaults = muster_core::config::testing::settings(&[]).k3s;

@@ -4,7 +4,7 @@
 use muster_core::profile::Protocol;
 
 use crate::OpenPorts;
-use crate::facts::swap::{FstabLine, fstab_line, fstab_lines};
+use crate::facts::swap::{FstabLine, classify_fstab_line, fstab_lines};
 use crate::ports::port_range;
 
 /// The prefix of a disabled line in fstab. The unchanged line follows.
@@ -16,7 +16,7 @@ const HEADER: &str = "# Written by muster: `muster plan` says why, `muster rever
 pub fn fstab_without_swap(content: &[u8]) -> Vec<u8> {
     let mut edited = Vec::with_capacity(content.len());
     for (bytes, text) in fstab_lines(content) {
-        if let FstabLine::Swap(_) = fstab_line(&text) {
+        if let FstabLine::Swap(_) = classify_fstab_line(&text) {
             edited.extend_from_slice(FSTAB_MARK.as_bytes());
         }
         edited.extend_from_slice(bytes);
@@ -104,7 +104,9 @@ mod tests {
     }
 
     fn swaps(content: &[u8]) -> usize {
-        fstab_lines(content).filter(|(_, text)| matches!(fstab_line(text), FstabLine::Swap(_))).count()
+        fstab_lines(content)
+            .filter(|(_, text)| matches!(classify_fstab_line(text), FstabLine::Swap(_)))
+            .count()
     }
 
     proptest! {
@@ -119,7 +121,7 @@ mod tests {
             prop_assert_eq!(&fstab_without_swap(&off), &off);
             prop_assert_eq!(off.len(), content.len() + swaps(&content) * FSTAB_MARK.len());
             for ((old, text), (new, _)) in fstab_lines(&content).zip(fstab_lines(&off)) {
-                match fstab_line(&text) {
+                match classify_fstab_line(&text) {
                     FstabLine::Swap(_) => prop_assert_eq!(new.strip_prefix(FSTAB_MARK.as_bytes()), Some(old)),
                     _ => prop_assert_eq!(old, new),
                 }

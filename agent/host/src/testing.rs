@@ -10,7 +10,7 @@ use muster_sys::edge::exec::ExecError;
 use muster_sys::edge::fs;
 use tempfile::TempDir;
 
-use crate::facts::swap::{FstabLine, fstab_line, parse_swaps, swap_unit};
+use crate::facts::swap::{FstabLine, classify_fstab_line, parse_swaps, swap_unit};
 use crate::facts::sysctl::key_path;
 use crate::{FSTAB, FileState, HostError, JOURNAL_NAME, Machine, MachineMeasurements, Reload, Scope, Tree};
 
@@ -267,7 +267,7 @@ impl PlayedMachine {
         let fstab = text(self.root(), FSTAB);
         let specs: Vec<&str> = fstab
             .lines()
-            .filter_map(|line| match fstab_line(line) {
+            .filter_map(|line| match classify_fstab_line(line) {
                 FstabLine::Swap(spec) => Some(spec),
                 _ => None,
             })

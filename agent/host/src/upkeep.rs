@@ -12,7 +12,7 @@ use muster_sys::edge::net::netif::routes::RouteTable;
 
 use crate::facts::swap::parse_swaps;
 use crate::facts::sysctl::collapse_whitespace;
-use crate::probe::{default_route, read_metadata_block, routes, switches, sysctl_value};
+use crate::probe::{default_route_interface, read_metadata_block, routes, switches, sysctl_value};
 use crate::{HostError, HostRequirements, Machine, StepOutcome, StepReport, Tree, apply, plan, probe_with};
 
 /// The pause between checks. Each reads some twenty small files of the kernel.
@@ -181,7 +181,8 @@ fn is_interface_forwarding_off(key: &str, tree: &Tree, wanted: &HostRequirements
         return false;
     }
     let Known::Yes(all) = switches(tree) else { return false };
-    let [v4, v6] = [RouteTable::V4, RouteTable::V6].map(|table| default_route(&routes(tree, table)));
+    let [v4, v6] =
+        [RouteTable::V4, RouteTable::V6].map(|table| default_route_interface(&routes(tree, table)));
     let node_interface = wanted.interface.as_ref().or(v4.yes()).or(v6.yes()).map(String::as_str);
     !super::plan::list_disabled_among(key, &all, node_interface).is_empty()
 }

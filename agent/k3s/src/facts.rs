@@ -5,7 +5,7 @@
 use muster_core::config::k3s_flags::decides_cluster;
 use muster_core::decide::Learner;
 use muster_core::k3s::K3sRole;
-use muster_core::k3s::facts::{ConfigFile, DiskFacts, Foreign, UNREADABLE};
+use muster_core::k3s::facts::{ConfigFile, DiskFacts, ForeignConfigFile, UNREADABLE};
 use muster_core::k3s::token::TokenFile;
 use muster_core::types::{CaHash, Datastore, Known, NodeReady, brief};
 use muster_kube::NodeInfo;
@@ -35,7 +35,7 @@ pub fn parse_version(text: &str) -> Option<&str> {
 
 /// The keys of a k3s drop-in that decide which cluster k3s joins, by themselves or through an argument that they
 /// pass to etcd or the API server. A file that cannot be parsed yields the key [`UNREADABLE`].
-pub fn critical_keys_of(text: &str) -> Vec<String> {
+pub fn list_cluster_deciding_keys(text: &str) -> Vec<String> {
     match read_mapping(text) {
         Ok(map) => map.iter().filter_map(|(key, value)| describe_if_critical(key, value)).collect(),
         Err(_) => vec![UNREADABLE.to_owned()],
@@ -48,7 +48,7 @@ fn describe_if_critical(key: &str, value: &Value) -> Option<String> {
 
 /// Lists the settings in an environment file or unit drop-in that conflict with Muster's: certain `K3S_` variables, and
 /// `ExecStart` or `ExecCondition`. The variables have no effect, because Muster's units unset them.
-pub fn variables_of(text: &str) -> Vec<String> {
+pub fn find_conflicting_unit_settings(text: &str) -> Vec<String> {
     let mut found = Vec::new();
     for line in text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])) {
         for command in ["ExecStart", "ExecCondition"] {
@@ -182,7 +182,7 @@ pub struct K3sFacts {
     /// The token file that config.yaml names.
     pub token: Known<TokenFile>,
     /// Drop-ins and environment files that affect which cluster k3s is in; absent when there are none.
-    pub foreign: Known<Vec<Foreign>>,
+    pub foreign: Known<Vec<ForeignConfigFile>>,
     pub disk: DiskFacts,
     /// The endpoints; absent when no unit runs.
     pub endpoints: Known<EndpointFacts>,
@@ -234,7 +234,7 @@ impl K3sFacts {
 
     /// Whether a server has run here. A CA of the operator's own, put there before the first start, is not
     /// cluster data.
-    pub fn left_by_a_server(&self) -> Known<()> {
+    pub fn has_run_server(&self) -> Known<()> {
         any_there([&self.disk.wal, &self.disk.sqlite, &self.has_issued_certificate].map(Known::clone))
     }
 

@@ -15,8 +15,11 @@ use super::ca::{CaBundle, CaError};
 use super::config::config_file::read_mapping;
 use super::config::render::config_text;
 use super::config::spec::K3sSpec;
-use super::facts::{critical_keys_of, own_member, parse_health, parse_members, parse_version, variables_of};
-use super::release::{Arch, check_elf, sum_of};
+use super::facts::{
+    find_conflicting_unit_settings, list_cluster_deciding_keys, own_member, parse_health, parse_members,
+    parse_version,
+};
+use super::release::{Arch, check_elf, find_listed_checksum};
 use super::service::logtext;
 
 const CANARY: &str = "canary-0123456789abcdef";
@@ -55,12 +58,12 @@ pub fn files(data: &[u8]) {
     match which % 16 {
         first @ 0..8 => config(FIRST[usize::from(first)], text),
         8 | 9 => {
-            for key in critical_keys_of(text) {
+            for key in list_cluster_deciding_keys(text) {
                 check_line(&key, usize::MAX);
             }
         }
         10 | 11 => {
-            for name in variables_of(text) {
+            for name in find_conflicting_unit_settings(text) {
                 let is_name = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_';
                 let commands = ["ExecStart", "ExecCondition", "EnvironmentFile"];
                 assert!(
@@ -72,10 +75,10 @@ pub fn files(data: &[u8]) {
         12 | 13 => token(text),
         _ => {
             let names = ["k3s", "k3s-arm64"];
-            if let Some(sum) = sum_of(text, &names) {
+            if let Some(sum) = find_listed_checksum(text, &names) {
                 assert_eq!(Sha256::parse(sum.as_str()).as_ref(), Some(&sum));
                 assert!(text.to_ascii_lowercase().contains(sum.as_str()));
-                assert_eq!(sum_of(&format!("{sum}  k3s\n"), &names), Some(sum));
+                assert_eq!(find_listed_checksum(&format!("{sum}  k3s\n"), &names), Some(sum));
             }
         }
     }

@@ -58,7 +58,7 @@ impl PasswordHistory {
         &self.newest
     }
 
-    pub fn has_changed(&self) -> bool {
+    pub fn was_rotated(&self) -> bool {
         !self.older.is_empty()
     }
 
@@ -87,7 +87,7 @@ impl PasswordHistory {
 
     /// The set that the local k3s accepts, or will start with.
     pub fn in_use(&self, paths: &Paths) -> &Passwords {
-        if !self.has_changed() {
+        if !self.was_rotated() {
             return &self.newest;
         }
         self.running(paths).or_else(|| self.configured(paths)).unwrap_or(&self.newest)

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use muster_core::decide::Learner;
-use muster_core::k3s::facts::{DiskFacts, Foreign, ForeignKind};
+use muster_core::k3s::facts::{DiskFacts, ForeignConfigFile, ForeignKind};
 use muster_core::k3s::gate::{GateFacts, GateLedger};
 use muster_core::k3s::token::TokenFile;
 use muster_core::k3s::{ConfigFile, K3sRole};
@@ -28,8 +28,8 @@ use super::config::render::is_musters_service;
 use super::data::{data_mounts, discard};
 use super::etcd::learner;
 use super::facts::{
-    EndpointFacts, InstalledBinary, K3sFacts, ListedMember, critical_keys_of, discount_stale_ready,
-    parse_health, parse_version, variables_of,
+    EndpointFacts, InstalledBinary, K3sFacts, ListedMember, discount_stale_ready,
+    find_conflicting_unit_settings, list_cluster_deciding_keys, parse_health, parse_version,
 };
 use super::release::fetch::{BinaryRunner, sum_of_file};
 use super::service::exits::CrashLoopDetector;
@@ -475,17 +475,17 @@ pub fn ca_of_servers(paths: &Paths) -> Known<CaBundle> {
 }
 
 /// Files that Muster did not write and that affect which cluster k3s is in. Absent when there are none.
-pub fn foreign(paths: &Paths) -> Known<Vec<Foreign>> {
+pub fn foreign(paths: &Paths) -> Known<Vec<ForeignConfigFile>> {
     let files = try_yes!(extra_config_files(paths));
     let mut found = Vec::new();
     for (kind, path) in files {
         let Some(text) = try_known!(text_for_k3s(&path)) else { continue };
         let keys = match kind {
-            ForeignKind::ConfigDropIn => critical_keys_of(&text),
-            ForeignKind::Environment | ForeignKind::UnitDropIn => variables_of(&text),
+            ForeignKind::ConfigDropIn => list_cluster_deciding_keys(&text),
+            ForeignKind::Environment | ForeignKind::UnitDropIn => find_conflicting_unit_settings(&text),
         };
         if !keys.is_empty() {
-            found.push(Foreign { kind, path, keys });
+            found.push(ForeignConfigFile { kind, path, keys });
         }
     }
     if found.is_empty() { Known::Absent } else { Known::Yes(found) }
@@ -496,7 +496,7 @@ pub fn gate_facts(paths: &Paths, ledger: Known<GateLedger>) -> GateFacts {
     let config = config(paths);
     let mut disk = disk(paths);
     let mut token = token(&config);
-    if let Some(certificate) = ledger.yes().and_then(|ledger| ledger.certificate.as_ref()) {
+    if let Some(certificate) = ledger.yes().and_then(|ledger| ledger.ca_hash.as_ref()) {
         // Map a rotated CA back to the cluster's first CA, which the ledger names. The bundle on a server's disk
         // is accepted if a known CA has signed it.
         let mut permanent = Permanent::read(&paths.state_dir, certificate);
@@ -504,7 +504,7 @@ pub fn gate_facts(paths: &Paths, ledger: Known<GateLedger>) -> GateFacts {
             permanent.learn_rotated_ca(&bundle);
         }
         disk.ca = disk.ca.map(|ca| permanent.to_first_ca(ca));
-        token = token.map(|token| token.with_ca(|ca| permanent.to_first_ca(ca)));
+        token = token.map(|token| token.map_ca(|ca| permanent.to_first_ca(ca)));
     }
     GateFacts {
         ledger,
@@ -513,7 +513,7 @@ pub fn gate_facts(paths: &Paths, ledger: Known<GateLedger>) -> GateFacts {
         disk,
         foreign: foreign(paths),
         database_is_right: permit::is_granted(paths),
-        missing_mount: data_mounts::missing(paths),
+        missing_mount: data_mounts::find_missing_mount(paths),
     }
 }
 

@@ -15,7 +15,8 @@ pub fn path(paths: &Paths) -> PathBuf {
 }
 
 pub fn write(paths: &Paths, id: &str) -> Result<(), FsError> {
-    if KubeletConfig::read(paths, Layers::Owners).is_ok_and(|owners| owners.fields["providerID"].is_string())
+    if KubeletConfig::read(paths, Layers::OperatorOnly)
+        .is_ok_and(|owners| owners.fields["providerID"].is_string())
     {
         return fs::remove(&path(paths));
     }

@@ -131,7 +131,7 @@ mod tests {
         for (binary, listed, works) in [("new", &first_sum, false), ("old", &sum, false), ("new", &sum, true)]
         {
             write(arch.asset(), binary);
-            write(arch.sums(), listed);
+            write(arch.checksum_file_name(), listed);
             let result = check_sources(&settings, "v1.37.1+k3s1", &installed).await;
             assert_eq!(result.is_ok(), works, "{binary} {listed}: {result:?}");
         }

@@ -27,7 +27,7 @@ impl<'a> SupervisorApi<'a> {
 
     /// The answer, if its status is 200. Absent when nothing listens.
     async fn get(&self, url: &str, trust: &Trust, credentials: Credentials<'_>) -> Known<HttpResponse> {
-        let request = HttpRequest { url, trust, credentials, timeout: TIMEOUT, most_bytes: 1024 * 1024 };
+        let request = HttpRequest { url, trust, credentials, timeout: TIMEOUT, max_body_bytes: 1024 * 1024 };
         match self.http.get(&request).await {
             Ok(answer) if answer.status == 200 => Known::Yes(answer),
             Ok(answer) => Known::unknown(url.to_owned(), format!("{}: {}", answer.status, answer.excerpt())),
@@ -75,7 +75,7 @@ impl<'a> SupervisorApi<'a> {
             trust: &Trust::Only(ca.pinned_pem()),
             credentials: Credentials::Password { user: "server", password },
             timeout: TIMEOUT,
-            most_bytes: 1024 * 1024,
+            max_body_bytes: 1024 * 1024,
         };
         match self.http.get(&request).await.map(|answer| answer.status) {
             Ok(200) => Known::Yes(true),

@@ -94,7 +94,7 @@ pub struct EtcdState {
     /// The alarms that are raised, such as `NOSPACE`.
     pub alarms: Vec<String>,
     /// The IDs of the members with a `CORRUPT` alarm.
-    pub damaged: Vec<u64>,
+    pub corrupt_members: Vec<u64>,
 }
 
 impl EtcdState {
@@ -120,7 +120,7 @@ impl EtcdState {
             .collect();
         alarms.sort();
         alarms.dedup();
-        Some(Self { leader: leader.parse().ok().filter(|id| *id != 0), alarms, damaged })
+        Some(Self { leader: leader.parse().ok().filter(|id| *id != 0), alarms, corrupt_members: damaged })
     }
 }
 
@@ -130,7 +130,7 @@ pub struct UnreadyWorkload {
     /// Its name for kubectl, such as `deployment/coredns`.
     pub name: String,
     /// How many pods are not there or not ready.
-    pub pods: u64,
+    pub unready_pods: u64,
     /// Kubernetes's reason, such as an image that cannot be pulled.
     pub cause: Option<String>,
 }
@@ -151,14 +151,14 @@ pub fn parse_unready_workloads(kind: &str, body: &[u8]) -> Result<Vec<UnreadyWor
         list.items.into_iter().filter(|item| is_relevant(&item.metadata.name)).map(|item| UnreadyWorkload {
             name: format!("{kind}/{}", item.metadata.name),
             // Each kind has only one of these three fields, and the others are 0.
-            pods: item
+            unready_pods: item
                 .status
                 .unavailable_replicas
                 .max(item.status.number_unavailable)
                 .max(item.status.active),
             cause: None,
         });
-    Ok(found.filter(|workload| workload.pods > 0).collect())
+    Ok(found.filter(|workload| workload.unready_pods > 0).collect())
 }
 
 /// Fetches etcd's metrics, which k3s serves only on loopback.
@@ -287,11 +287,11 @@ go_goroutines 99
         let state = EtcdState::parse(full).unwrap();
         assert_eq!(
             state,
-            EtcdState { leader: Some(17), alarms: vec!["NOSPACE".to_owned()], damaged: Vec::new() }
+            EtcdState { leader: Some(17), alarms: vec!["NOSPACE".to_owned()], corrupt_members: Vec::new() }
         );
         let damaged = br#"{"header":{},"leader":"17","errors":["memberID:18 alarm:CORRUPT ","memberID:17 alarm:NOSPACE "]}"#;
         let state = EtcdState::parse(damaged).unwrap();
-        assert_eq!((state.alarms.len(), state.damaged), (2, vec![18]));
+        assert_eq!((state.alarms.len(), state.corrupt_members), (2, vec![18]));
         let alone = br#"{"header":{},"errors":["etcdserver: no leader"]}"#;
         assert_eq!(EtcdState::parse(alone), Some(EtcdState::default()));
         assert_eq!(EtcdState::parse(b"{}"), None);
@@ -307,7 +307,7 @@ go_goroutines 99
         let names: Vec<_> = parse_unready_workloads("deployment", list)
             .unwrap()
             .into_iter()
-            .map(|one| (one.name, one.pods))
+            .map(|one| (one.name, one.unready_pods))
             .collect();
         assert_eq!(names, [("deployment/coredns".to_owned(), 1), ("deployment/svclb".to_owned(), 2)]);
         assert!(parse_unready_workloads("deployment", b"{}").is_err());

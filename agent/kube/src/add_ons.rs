@@ -276,7 +276,7 @@ impl KubeApi<'_> {
                 let patch = json!({ "metadata": { "annotations": { MARK: "true" } } });
                 self.put(WriteMode::Merge, KUBE_SYSTEM_PATH, &patch, WHAT).await
             }
-            AddOnStep::Double(AddOn::CoreDns) => {
+            AddOnStep::AddSecondPod(AddOn::CoreDns) => {
                 let mut patch = build_coredns_patch(found.deployment_of(AddOn::CoreDns)?);
                 // Take the `preStop` sleep out again if a Node would refuse it.
                 if !found.supports_sleep_hook
@@ -286,7 +286,7 @@ impl KubeApi<'_> {
                 }
                 self.put(WriteMode::StrategicMerge, &coredns, &patch, WHAT).await
             }
-            AddOnStep::Double(AddOn::Traefik) | AddOnStep::MoveValues => {
+            AddOnStep::AddSecondPod(AddOn::Traefik) | AddOnStep::MoveValues => {
                 self.add_traefik_values(found.traefik_values()?).await
             }
             AddOnStep::RemoveStopDelay => {
@@ -300,7 +300,7 @@ impl KubeApi<'_> {
                 });
                 self.put(WriteMode::StrategicMerge, &coredns, &patch, WHAT).await
             }
-            AddOnStep::Release { add_on: AddOn::CoreDns, scales_down } => {
+            AddOnStep::RemoveConfiguration { add_on: AddOn::CoreDns, scales_down } => {
                 let version = &found.deployment_of(AddOn::CoreDns)?.metadata.resource_version;
                 let mut patch =
                     json!({ "metadata": { "resourceVersion": version, "annotations": { MARK: null } } });
@@ -309,7 +309,7 @@ impl KubeApi<'_> {
                 }
                 self.put(WriteMode::Merge, &coredns, &patch, WHAT).await
             }
-            AddOnStep::Release { add_on: AddOn::Traefik, .. } => {
+            AddOnStep::RemoveConfiguration { add_on: AddOn::Traefik, .. } => {
                 self.remove_traefik_values(found.traefik_values()?).await
             }
             // With short HTTP/2 pings, the add-on notices a dead API server sooner.

@@ -197,7 +197,7 @@ impl KubeReader<'_> {
 
 impl KubeApi<'_> {
     /// Records that the cluster was created with fast failover.
-    pub async fn mark_origin(&self) -> Result<(), KubeError> {
+    pub async fn record_origin(&self) -> Result<(), KubeError> {
         let patch = json!({ "metadata": { "annotations": { FAST_FAILOVER: "true" } } });
         self.put(WriteMode::Merge, KUBE_SYSTEM_PATH, &patch, "the mark of a new cluster").await
     }

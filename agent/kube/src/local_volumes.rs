@@ -426,7 +426,7 @@ mod tests {
             let mut local = volume(HOSTNAME, &["node4"]);
             local["metadata"] = json!({ "annotations": annotations });
             let claims = [stored(json!({ "metadata": { "uid": "u1" } }))];
-            summarise(&[stored(local)], &claims, &[], &nodes).claims[0].is_in_cluster()
+            summarise(&[stored(local)], &claims, &[], &nodes).claims[0].is_machine_in_cluster()
         };
 
         assert!(is_in_cluster(json!({ PROVISIONER: "local-path" })));
@@ -444,7 +444,7 @@ mod tests {
             local["metadata"] =
                 json!({ "annotations": annotations, "creationTimestamp": "2026-12-19T21:00:00Z" });
             let claims = [stored(json!({ "metadata": { "uid": "u1" } }))];
-            summarise(&[stored(local)], &claims, &[], &[node]).claims[0].is_in_cluster()
+            summarise(&[stored(local)], &claims, &[], &[node]).claims[0].is_machine_in_cluster()
         };
         let later = "2026-12-19T21:00:30Z";
 

@@ -236,7 +236,7 @@ impl<'a> NodeUpdate<'a> {
     /// The taint with the effect that it gets now. While the Node is cordoned or down, its pods may be away only
     /// for a while, so a weakened taint stays weakened.
     fn choose_effect(&self, wanted: &Taint, tenants: &Tenants) -> Taint {
-        if tenants.may_be_away && self.applied.weakened.contains(&wanted.to_string()) {
+        if tenants.may_have_absent_pods && self.applied.weakened.contains(&wanted.to_string()) {
             let is_weakened_form =
                 |taint: &&Taint| taint.key == wanted.key && self.applied.taints.contains(&taint.to_string());
             if let Some(present) = self.node.taints.iter().find(is_weakened_form) {

@@ -22,7 +22,7 @@ const LIST_BYTES: usize = 16 * 1024 * 1024;
 pub(crate) struct Tenants {
     all: Vec<Tenant>,
     /// Whether the Node is cordoned or not Ready, so that pods that are missing from it may return.
-    pub(crate) may_be_away: bool,
+    pub(crate) may_have_absent_pods: bool,
 }
 
 /// An application's pod on the Node, or the future pod of a local volume that is not in use.
@@ -67,12 +67,12 @@ impl Tenants {
         if !unused_claims.is_empty() {
             tenants.push(Tenant { scheduling: Scheduling::default(), is_pinned: true });
         }
-        Self { all: tenants, may_be_away: false }
+        Self { all: tenants, may_have_absent_pods: false }
     }
 
     /// Adds the unscheduled pods that only `node` would accept. Such pods wait after a drain or a reboot.
     fn add_waiting(&mut self, pods: Vec<Pod>, node: &Node, other_nodes: &[Node]) {
-        self.may_be_away = !node.is_available();
+        self.may_have_absent_pods = !node.is_available();
         for pod in pods.into_iter().filter(|pod| pod.spec.node_name.is_none() && !pod.belongs_to_node()) {
             let scheduling = pod.spec.scheduling;
             // Kubernetes's own taints, such as a cordon's, are temporary, so they are ignored. A new Node still has

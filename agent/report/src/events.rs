@@ -58,7 +58,7 @@ struct QueuedEvent {
 
 impl EventQueue {
     /// Queues the Events of a tick.
-    pub fn note(&mut self, now: Instant, report: &Report, status: &Status) {
+    pub fn queue_events_of_tick(&mut self, now: Instant, report: &Report, status: &Status) {
         let own_name = &*status.node.name;
         // The node, reason and message of each Event.
         let mut found: Vec<(&str, &'static str, String)> = Vec::new();
@@ -197,10 +197,13 @@ mod tests {
     #[test]
     fn an_upgrade_is_an_event_when_the_new_release_serves() {
         let (mut queue, mut status) = (EventQueue::default(), cluster());
-        assert_eq!(queue.upgrades(&status), []);
+        assert_eq!(queue.detect_upgrades(&status), []);
         (status.phase, status.k3s.version) = (Phase::Degraded, "v1.37.3+k3s1".to_owned());
-        assert_eq!(queue.upgrades(&status), []);
+        assert_eq!(queue.detect_upgrades(&status), []);
         status.phase = Phase::Serving;
-        assert_eq!(queue.upgrades(&status), [("K3sUpgraded", "upgraded to k3s v1.37.3+k3s1".to_owned())]);
+        assert_eq!(
+            queue.detect_upgrades(&status),
+            [("K3sUpgraded", "upgraded to k3s v1.37.3+k3s1".to_owned())]
+        );
     }
 }

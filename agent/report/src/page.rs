@@ -13,7 +13,7 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 use muster_core::gossip::Role;
 use muster_core::status::Status;
 use muster_core::status::findings::{Finding, FixedBy};
-use muster_core::status::headline::{headline, serves_how};
+use muster_core::status::headline::{describe_serving_verb, headline};
 use muster_core::types::{Phase, format_duration, yes_or_no};
 use ring::digest::{SHA256, digest};
 
@@ -203,12 +203,12 @@ fn voters(status: &Status) -> Markup {
     let unknown = all.iter().filter(|(_, state)| state.is_some_and(|(class, ..)| class == "unknown")).count();
     html! {
         section {
-            h2 { "Who " (serves_how(status, 1)) }
+            h2 { "Who " (describe_serving_verb(status, 1)) }
             p.lead {
                 @if all.is_empty() { "Not known" } @else { (voting) " of " (all.len().max(status.wanted.servers)) }
                 @if unknown > 0 { ", " (unknown) " not known" }
             }
-            (listed("names", &all, 12, "muster status", |(voter, state)| html! {
+            (short_list("names", &all, 12, "muster status", |(voter, state)| html! {
                 @let (class, sign, word) = state.unwrap_or(("well", "✓", ""));
                 i class=(class) aria-hidden="true" { (sign) } (name(voter)) " " span { (word) }
             }))
@@ -267,7 +267,7 @@ fn this_machine(status: &Status) -> Markup {
             p.lead { (capitalise(status.phase.word())) " for " (time(status.since_seconds.max(0.0) as u64)) }
             p { (name(&node.name)) ", " (role) ", " (address) }
             @if !reasons.is_empty() { h3 { (heading) } }
-            (listed("why", &reasons, MAX_FINDINGS_PER_RULE, "muster why", |(why, next)| html! {
+            (short_list("why", &reasons, MAX_FINDINGS_PER_RULE, "muster why", |(why, next)| html! {
                 (sentence(&why.detail)) " " span { (sentence(next)) }
             }))
             dl {
@@ -291,7 +291,7 @@ fn changes(status: &Status, decisions: &[Entry], now: i64) -> Markup {
                 // An empty `head` means that the decision log could not be opened.
                 p.lead { @if status.decisions.head.is_empty() { "Not known" } @else { "Nothing" } }
             }
-            (listed("log", &newest[..newest.len().min(MAX_CHANGES)], MAX_CHANGES, "", |entry| html! {
+            (short_list("log", &newest[..newest.len().min(MAX_CHANGES)], MAX_CHANGES, "", |entry| html! {
                 @let decision = &entry.decision;
                 time { (utc_time_of_day(entry.unix_ms.div_euclid(1_000))) }
                 div {
@@ -311,7 +311,7 @@ fn last_events(status: &Status) -> Markup {
         @if !events.is_empty() {
             section.changes {
                 h2 { "Last events" }
-                (listed("log days", &events, events.len(), "", |event| html! {
+                (short_list("log days", &events, events.len(), "", |event| html! {
                     time { (muster_sys::edge::clock::utc_minute(event.unix)) }
                     div { (sentence(&event.text)) }
                 }))
@@ -356,7 +356,13 @@ fn backup(status: &Status, now: i64) -> Markup {
 }
 
 /// A list of at most `limit` items. If there are more, it names the `command` that shows them all.
-fn listed<T>(class: &str, items: &[T], limit: usize, command: &str, render: impl Fn(&T) -> Markup) -> Markup {
+fn short_list<T>(
+    class: &str,
+    items: &[T],
+    limit: usize,
+    command: &str,
+    render: impl Fn(&T) -> Markup,
+) -> Markup {
     html! {
         @if !items.is_empty() {
             ul class=(class) {

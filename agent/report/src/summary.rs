@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use muster_core::gossip::Role;
 use muster_core::status::findings::{Finding, FindingContext, FixedBy, findings};
-use muster_core::status::headline::{awaited_founders, headline};
+use muster_core::status::headline::{describe_awaited_founders, headline};
 use muster_core::status::{AgentKind, Status, StatusPeer};
 use muster_core::types::{Phase, Rule, Why, brief, columns, format_duration, listed, server_url};
 use muster_sys::wrap::wrap;
@@ -118,7 +118,7 @@ fn facts(status: &Status, machines: &[StatusPeer]) -> Vec<String> {
 fn problems(status: &Status) -> Vec<Finding> {
     let mut found = findings(status, &FindingContext { now_unix: status.written_unix, ..Default::default() });
     // The headline already names the missing founders.
-    if awaited_founders(status).is_some() {
+    if describe_awaited_founders(status).is_some() {
         found.retain(|finding| Some(&finding.why) != status.why.first());
     }
     // A lost quorum already names the silent servers and explains why no Node is Ready, so drop those findings.

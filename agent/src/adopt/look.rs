@@ -106,7 +106,7 @@ async fn inspect_etcd(http: &Http, paths: &Paths, api: &KubeApi<'_>, beside_sqli
         members: Known::of_result("etcd's members", members),
         alarms: Known::of_result("etcd's alarms", state.map(|state| state.alarms)),
         snapshots: Known::of_result("k3s's snapshots", snapshots),
-        beside_sqlite,
+        has_sqlite_file: beside_sqlite,
     }
 }
 

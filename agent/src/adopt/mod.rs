@@ -26,7 +26,7 @@ use muster_sys::edge::fs;
 use serde::Serialize;
 
 use self::flags::K3sFlags;
-use crate::revisions::local_files::list_implicit;
+use crate::revisions::local_files::list_implicit_files;
 
 /// The oldest release of k3s with which an adoption may begin.
 const OLDEST_K3S: &str = "v1.29.0+k3s1";
@@ -67,7 +67,7 @@ pub struct Etcd {
     /// The usable snapshots of all servers.
     pub snapshots: Known<Vec<Snapshot>>,
     /// Whether this server also has a sqlite database, next to etcd's write-ahead log.
-    pub beside_sqlite: bool,
+    pub has_sqlite_file: bool,
 }
 
 /// A Node.
@@ -96,7 +96,7 @@ pub fn refusals(found: &FoundCluster, paths: &Paths, own_name: &str) -> anyhow::
             refuse_old_release(&peer.k3s_version).into_iter().chain(refuse_differing_addresses(found, peer)),
         );
         if peer.name == own_name {
-            let unit_name_refusal = running::find(paths).and_then(|k3s| k3s.refusal(paths));
+            let unit_name_refusal = running::find(paths).and_then(|k3s| k3s.explain_unusable_unit(paths));
             let foreign_unit = service::foreign_unit(paths, K3sRole::Server).into_result()?;
             reasons.extend(match (unit_name_refusal, foreign_unit) {
                 (Some(reason), _) => vec![reason],
@@ -153,7 +153,7 @@ pub fn only_on_servers(found: &FoundCluster, paths: &Paths) -> Vec<String> {
             .is_some_and(|metadata| metadata.is_file())
     });
     // Add the operator's files that k3s reads without a flag.
-    files.extend(list_implicit(paths).into_iter().map(|file| file.path));
+    files.extend(list_implicit_files(paths).into_iter().map(|file| file.path));
     files.iter().map(|path| path.display().to_string()).collect()
 }
 
@@ -167,7 +167,7 @@ mod tests {
     fn found(words: &str, peer: &str, data_dir: PathBuf) -> FoundCluster {
         let list = serde_json::json!({ "members": [{ "ID": 1, "name": "n1-0123abcd", "peerURLs": [peer] }] });
         let members = Known::Yes(parse_members(list.to_string().as_bytes()).unwrap());
-        let etcd = Etcd { members, alarms: Known::Absent, snapshots: Known::Absent, beside_sqlite: false };
+        let etcd = Etcd { members, alarms: Known::Absent, snapshots: Known::Absent, has_sqlite_file: false };
         let machine = Machine {
             name: "n1".into(),
             address: None,

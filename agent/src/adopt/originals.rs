@@ -11,7 +11,7 @@ use muster_core::types::Known;
 use muster_k3s::Paths;
 use muster_k3s::config::extra_files::{extra_config_files, text_for_k3s};
 use muster_k3s::config::{kubelet, own, shutdown};
-use muster_k3s::facts::variables_of;
+use muster_k3s::facts::find_conflicting_unit_settings;
 use muster_k3s::service::foreign_service;
 use muster_sys::edge::fs;
 use muster_sys::edge::fs::state::StateFile;
@@ -93,7 +93,7 @@ impl Originals {
         }
         let mut paths_to_save = vec![
             paths.config(),
-            own::kept_file(paths),
+            own::user_file_path(paths),
             paths.token_file(K3sRole::Server),
             paths.token_file(K3sRole::Agent),
             shutdown::path(paths),
@@ -116,7 +116,7 @@ impl Originals {
     }
 
     /// Whether the files were saved from a k3s of this role.
-    pub fn have_role(&self, paths: &Paths, role: K3sRole) -> bool {
+    pub fn were_saved_for_role(&self, paths: &Paths, role: K3sRole) -> bool {
         self.files.last().is_some_and(|(unit, _)| *unit == unit_file(paths, role))
     }
 
@@ -127,9 +127,11 @@ impl Originals {
         }
         for path in extra_files(paths, ForeignKind::Environment)? {
             let text = text_for_k3s(&path).into_result()?.unwrap_or_default();
-            if !variables_of(&text).is_empty() {
-                let other_lines: String =
-                    text.split_inclusive('\n').filter(|line| variables_of(line).is_empty()).collect();
+            if !find_conflicting_unit_settings(&text).is_empty() {
+                let other_lines: String = text
+                    .split_inclusive('\n')
+                    .filter(|line| find_conflicting_unit_settings(line).is_empty())
+                    .collect();
                 fs::write_atomic(&path, other_lines.as_bytes(), 0o600)?;
             }
         }

@@ -84,7 +84,7 @@ impl Assessment {
                 "follow etcd's guide (https://etcd.io/docs/latest/op-guide/maintenance/)",
             );
         }
-        if etcd.beside_sqlite {
+        if etcd.has_sqlite_file {
             let file = found.data_dir.join("server/db/state.db");
             self.add(
                 "sqlite-left",
@@ -268,7 +268,7 @@ mod tests {
             members: members(servers.into()),
             alarms: Known::Yes(Vec::new()),
             snapshots: Known::Yes(vec![snapshot(DAY, true)]),
-            beside_sqlite: false,
+            has_sqlite_file: false,
         };
         let mut found = FoundCluster {
             data_dir: "/k3s".into(),
@@ -301,7 +301,7 @@ mod tests {
             (3, |_, etcd| etcd.members = members(4), "member-without-node even-voters"),
             (3, |found, _| found.machines[2].ready = false, "node-not-ready"),
             (3, |_, etcd| etcd.alarms = Known::Yes(vec!["NOSPACE".into()]), "etcd-alarm"),
-            (3, |_, etcd| etcd.beside_sqlite = true, "sqlite-left"),
+            (3, |_, etcd| etcd.has_sqlite_file = true, "sqlite-left"),
             (3, |_, etcd| etcd.snapshots = Known::Yes(Vec::new()), "no-snapshot"),
             (3, |_, etcd| etcd.snapshots = Known::Yes(vec![snapshot(3 * DAY, true)]), "no-snapshot"),
             (

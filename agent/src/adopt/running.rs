@@ -53,7 +53,7 @@ pub fn find(paths: &Paths) -> Option<RunningK3s> {
 impl RunningK3s {
     /// Why Muster cannot adopt this unit, with the commands that give it the usual name and place. The caller
     /// puts the node's name in front of the text.
-    pub fn refusal(&self, paths: &Paths) -> Option<String> {
+    pub fn explain_unusable_unit(&self, paths: &Paths) -> Option<String> {
         let role = self.role;
         let old = &self.service;
         let new = role.service();
@@ -121,9 +121,9 @@ mod tests {
         let found = find(&paths).unwrap();
         assert_eq!((found.role, &found.data_dir), (K3sRole::Server, &Some("/mnt/k3s".into())));
         put(&paths, "usr/lib/systemd/system/k3s.service", "");
-        assert!(found.refusal(&paths).unwrap().contains("cp -b"));
+        assert!(found.explain_unusable_unit(&paths).unwrap().contains("cp -b"));
         put(&paths, "etc/systemd/system/k3s.service", "");
-        assert_eq!(found.refusal(&paths), None);
+        assert_eq!(found.explain_unusable_unit(&paths), None);
     }
 
     #[tokio::test]
@@ -142,7 +142,7 @@ mod tests {
                 ]
             };
             files(old).iter().for_each(|(name, text)| put(&paths, name, text));
-            let message = find(&paths).unwrap().refusal(&paths).unwrap();
+            let message = find(&paths).unwrap().explain_unusable_unit(&paths).unwrap();
             let script = format!("systemctl() {{ :; }}; {}", message.split('`').nth(1).unwrap());
             muster_sys::edge::exec::run("sh", &["-c", &script], Duration::from_secs(20)).await.unwrap();
             for ((before, _), (after, text)) in files(old).into_iter().zip(files("k3s-agent")) {

@@ -13,7 +13,7 @@ use muster_k3s::config::conflicts;
 use muster_k3s::config::extra_files::{extra_config_files, text_for_k3s};
 use muster_k3s::config::own::operators_files;
 use muster_k3s::config::render::{WantedFile, is_musters_service, unit_path};
-use muster_k3s::facts::variables_of;
+use muster_k3s::facts::find_conflicting_unit_settings;
 use muster_sys::edge::fs;
 use x509_parser::pem::Pem;
 
@@ -92,7 +92,7 @@ pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
         format!("{shown_path}:{}", index.unwrap_or(0) + 1)
     };
     let describe_lost_line = |(key, value): &(&str, &str)| {
-        if let Some(name) = variables_of(value).first() {
+        if let Some(name) = find_conflicting_unit_settings(value).first() {
             let config = paths.config();
             return format!(
                 "sets {name} in {}. Move that setting into {}",
@@ -127,7 +127,8 @@ pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
     let gate = gate_drop_in_path(paths, role);
     for (kind, path) in extra_config_files(paths).into_result()?.unwrap_or_default() {
         if kind == ForeignKind::UnitDropIn && path != gate {
-            let keys = variables_of(&text_for_k3s(&path).into_result()?.unwrap_or_default());
+            let keys =
+                find_conflicting_unit_settings(&text_for_k3s(&path).into_result()?.unwrap_or_default());
             let finding = |key| {
                 format!(
                     "has {key} in {}, which would contradict Muster. Move that setting into {}, and remove it there",

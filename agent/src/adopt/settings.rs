@@ -33,7 +33,7 @@ pub fn of_machine(flags: &K3sFlags, data_dir: &Path) -> Value {
 }
 
 /// The settings of the first adopted server, which has `own_flags`. `muster invite` passes them to the others.
-pub fn of_group(found: &FoundCluster, own_flags: &K3sFlags) -> Value {
+pub fn build_cluster_settings(found: &FoundCluster, own_flags: &K3sFlags) -> Value {
     let servers = || found.machines.iter().filter(|node| node.server);
     let agents = found.machines.iter().filter(|node| !node.server);
     let server_flags = shared_flags(servers()).unwrap_or_default();
@@ -79,7 +79,11 @@ fn shared_flags<'a>(machines: impl Iterator<Item = &'a Machine>) -> Option<K3sFl
 }
 
 /// The flags of this machine that the settings lack, as keys of its `config.user.yaml`.
-pub fn own_keys(flags: &K3sFlags, settings: &K3sSettings, role: K3sRole) -> BTreeMap<String, Value> {
+pub fn find_machine_only_keys(
+    flags: &K3sFlags,
+    settings: &K3sSettings,
+    role: K3sRole,
+) -> BTreeMap<String, Value> {
     let table = if role == K3sRole::Server { &settings.server_config } else { &settings.agent_config };
     let role_flags = K3sFlags::of_keys(table);
     let extra_flags = flags.clone().filter_values(|name, value| !role_flags.values(name).contains(value));
@@ -117,7 +121,7 @@ mod tests {
             machines,
             certificates: Known::Absent,
         };
-        of_group(&found, &plain(lines[0]))
+        build_cluster_settings(&found, &plain(lines[0]))
     }
 
     /// As timothystewart6/k3s-ansible leaves a cluster: no server has a token, or a server to join.

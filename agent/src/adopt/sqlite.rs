@@ -44,13 +44,13 @@ fn size(paths: &Paths) -> anyhow::Result<u64> {
     DATABASE_AND_WAL.iter().map(size_of_file).sum()
 }
 
-pub fn mib(paths: &Paths) -> anyhow::Result<u64> {
+pub fn size_in_mib(paths: &Paths) -> anyhow::Result<u64> {
     Ok(size(paths)?.div_ceil(1 << 20))
 }
 
 /// Describes the migration's downtime, for the operator who must accept it.
-pub fn outage(paths: &Paths) -> anyhow::Result<String> {
-    let mib = mib(paths)?;
+pub fn describe_downtime(paths: &Paths) -> anyhow::Result<String> {
+    let mib = size_in_mib(paths)?;
     let [fast, slow] = MIB_PER_SECOND
         .map(|speed| counted((1 + mib / speed / 60).try_into().unwrap_or(usize::MAX), "minute"));
     let time = if fast == slow { fast } else { format!("{fast} on an SSD, and {slow} on an SD card") };
@@ -214,9 +214,11 @@ mod tests {
         let paths = Paths::under(root.path());
         fs::create_directory(&directory(&paths), 0o700).unwrap();
         let file = fs::create_new(&directory(&paths).join("state.db")).unwrap();
-        assert!(outage(&paths).unwrap().contains("about 1 minute;"));
+        assert!(describe_downtime(&paths).unwrap().contains("about 1 minute;"));
         file.set_len(5 << 30).unwrap();
-        assert!(outage(&paths).unwrap().contains("4 minutes on an SSD, and 43 minutes on an SD card"));
+        assert!(
+            describe_downtime(&paths).unwrap().contains("4 minutes on an SSD, and 43 minutes on an SD card")
+        );
         let copy = directory(&paths).join(COPY_DIRECTORY);
         fs::create_directory(&copy, 0o700).unwrap();
         fs::create_new(&copy.join("part")).unwrap().set_len(1 << 30).unwrap();

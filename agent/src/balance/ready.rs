@@ -151,7 +151,7 @@ impl Ready {
     }
 
     /// Records that k3s was stopped and will start again.
-    pub fn stopped(&self) {
+    pub fn record_k3s_stop(&self) {
         let mut state = self.state();
         state.is_api_ready = Some(false);
         state.drained_at = None;
@@ -301,7 +301,7 @@ mod tests {
         ready.set_web(WebTraffic::Accepted);
         assert_eq!(ask().await, StatusCode::OK);
 
-        ready.stopped();
+        ready.record_k3s_stop();
         assert_eq!(ask().await, StatusCode::SERVICE_UNAVAILABLE);
 
         ready.set_web(WebTraffic::Accepted);
@@ -327,7 +327,7 @@ mod tests {
         assert_eq!(ask("/readyz"), None);
         assert!(!ready.may_stop());
         assert_eq!(ask("/ready"), Some(StatusCode::SERVICE_UNAVAILABLE));
-        ready.stopped();
+        ready.record_k3s_stop();
         ready.set(true, false);
         assert_eq!(ask("/ready"), Some(StatusCode::OK));
         ready.set(true, true);

@@ -60,7 +60,7 @@ pub(super) fn address(ctx: &Invocation, command: &AddressCommand) -> anyhow::Res
 }
 
 /// `muster keep-address`: keeps the floating address (the virtual IP) on this machine after Muster has exited.
-pub(super) fn keep(ctx: &Invocation) -> anyhow::Result<u8> {
+pub(super) fn keep_address(ctx: &Invocation) -> anyhow::Result<u8> {
     leftover::extend_lifetime(&ctx.run_dir()).map(|()| DONE)
 }
 

@@ -438,7 +438,7 @@ pub(super) fn rehearse(ctx: &Invocation, settings: &Settings, rehearsal: &Rehear
             rehearsal.skipped.join(", ")
         );
     }
-    if !rehearsal.starts_k3s() && !rehearsal.has_local_arguments() {
+    if !rehearsal.can_work_in_sandbox() && !rehearsal.has_local_arguments() {
         println!("There is no rehearsal, because nothing changes that the sandbox can try.");
         return Ok(());
     }
@@ -456,7 +456,7 @@ pub(super) fn rehearse(ctx: &Invocation, settings: &Settings, rehearsal: &Rehear
     };
     // `Ok` holds the failure that the change caused, if any. Without a start of k3s, only names were checked.
     match try_rehearsal() {
-        Ok(None) if !rehearsal.starts_k3s() => {
+        Ok(None) if !rehearsal.can_work_in_sandbox() => {
             println!("k3s knows the names of the control plane's arguments.")
         }
         Ok(None) => println!("The rehearsal has passed."),

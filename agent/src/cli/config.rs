@@ -174,7 +174,7 @@ fn warn_of_unpinned_checksum(settings: &Settings) -> Option<String> {
 fn find_k3s_conflict(settings: &Settings) -> Option<Why> {
     let record = muster_sys::ledger::peek(&settings.state_dir).ok()?;
     let paths = Paths::of(settings);
-    let conflict = blocks_founding(record.as_ref(), &settings.k3s, &paths, &|host| settings.names_host(host));
+    let conflict = blocks_founding(record.as_ref(), &settings.k3s, &paths, &|host| settings.lists_host(host));
     let may_create_cluster = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
     if may_create_cluster { conflict } else { None }
 }

@@ -25,7 +25,7 @@ use muster_sys::edge::fs;
 use muster_sys::edge::net::netif::AddressError;
 use muster_sys::ledger;
 
-use crate::engine::start::{node_address, with_origins};
+use crate::engine::start::{append_setting_origins, node_address};
 use crate::features::address::stranger::find_occupant;
 
 const LIVE_ROOT: &str = "/";
@@ -167,7 +167,7 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
                 Err(error) => {
                     // A missing default route is left out, because the diagnosis reports it in a row of its own.
                     wanted.no_address = (error != AddressError::NoRoute)
-                        .then(|| (with_origins(&error.to_string(), &shown), NO_ADDRESS_ADVICE));
+                        .then(|| (append_setting_origins(&error.to_string(), &shown), NO_ADDRESS_ADVICE));
                     format!("none: {error}")
                 }
             };

@@ -232,7 +232,7 @@ fn execute(mut cli: Cli) -> ExitCode {
         Command::Gate { role, k3s_data_dir, watched } => {
             service::gate::gate(ctx, role, k3s_data_dir, watched)
         }
-        Command::KeepAddress => address::keep(ctx),
+        Command::KeepAddress => address::keep_address(ctx),
         Command::AnswerChecks { own } => run_async(address::answer_checks(own)),
         Command::EndPods(work) => run_async(async { work.run_here().await.map(|()| DONE) }),
         Command::Relay { connection } => return relay::relay(&connection),

@@ -8,7 +8,7 @@ use muster_client::cli::context::{Invocation, require_root};
 use muster_client::cli::order::reserve_stdout;
 use muster_client::cli::terminal::screen;
 use muster_core::order::{OrderId, OrderKind, Receipt, Step};
-use muster_features::reboots::daily_limit;
+use muster_features::reboots::explain_daily_limit;
 use muster_k3s::config::last_good;
 use muster_sys::edge::{clock, fs};
 
@@ -54,7 +54,7 @@ fn forget(state_dir: &Path, args: RetryArgs, now_unix: i64) -> anyhow::Result<Ve
             "k3s restarts with the settings that failed, in this machine's turn.",
         ),
         (
-            daily_limit(&recent_reboots::read(state_dir, now_unix)).is_some(),
+            explain_daily_limit(&recent_reboots::read(state_dir, now_unix)).is_some(),
             recent_reboots::FILE.path(state_dir),
             "This machine's earlier reboots no longer count against the daily limit.",
         ),

@@ -83,7 +83,7 @@ impl<'a> ServingServer<'a> {
 
     /// Waits for one phase of `muster token rotate`. Returns false if it has not finished. No receipt is printed,
     /// because that command's output is the token.
-    pub(super) fn follow(
+    pub(super) fn follow_rotation(
         &self,
         rotation: Rotation,
         timeout: Duration,

@@ -163,7 +163,7 @@ fn require_rotatable(server: &ServingServer<'_>, paths: &Paths) -> anyhow::Resul
     let (http, password) = (&Http::new(), &Passwords::of(settings).server);
     let api = EncryptionApi { http, paths, loopback: loopback(&settings.k3s.service_cidr), password };
     let needs_first_key =
-        key_file::count(paths) == Known::Yes(0) && encryption::is_wanted(&settings.k3s, paths);
+        key_file::count_keys(paths) == Known::Yes(0) && encryption::is_wanted(&settings.k3s, paths);
     if needs_first_key && key_file::state(paths).is_absent() {
         bail!(
             "k3s was started without secrets-encryption. Nothing was changed. First, on each server: systemctl restart k3s"
@@ -172,7 +172,7 @@ fn require_rotatable(server: &ServingServer<'_>, paths: &Paths) -> anyhow::Resul
     let encryption = runtime()?.block_on(api.status());
     let encryption = encryption.map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
     // A single key in k3s's stage "prepare" means that an earlier run began to add the cluster's first key.
-    let is_adding_first_key = key_file::count(paths) == Known::Yes(1) && encryption.stage == "prepare";
+    let is_adding_first_key = key_file::count_keys(paths) == Known::Yes(1) && encryption.stage == "prepare";
     let others = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
     let others = others.map(|peer| (&*peer.name, peer.k3s_version.as_deref()));
     let rotation = KeyRotation {

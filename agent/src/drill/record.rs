@@ -58,13 +58,13 @@ impl DrillRecord {
 
     pub fn text(&self, now_unix: i64) -> String {
         let events: String = self.events.iter().map(|line| format!("  {line}\n")).collect();
-        let result = self.result(now_unix);
+        let result = self.render_result(now_unix);
         let (first, rest) = result.split_once('\n').unwrap_or((&result, ""));
         format!("{first}\n{events}{rest}")
     }
 
     /// The outcome as text, without the events.
-    pub fn result(&self, now_unix: i64) -> String {
+    pub fn render_result(&self, now_unix: i64) -> String {
         let ago = format_duration(now_unix.saturating_sub(self.began_unix).max(0).unsigned_abs());
         let outcome = match self.outcome {
             DrillOutcome::Refused => "refused",

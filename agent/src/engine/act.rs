@@ -36,7 +36,7 @@ impl RealWorld {
             }
             // Fetches the CA of the k3s at this address. No answer is a result, too, which the next tick sees.
             Act::Check { address } => {
-                self.peers.supervisors.check(address, self.node.address).await;
+                self.peers.supervisors.fetch_ca(address, self.node.address).await;
                 Outcome::Done
             }
             Act::AskMembers { address, ca } => {
@@ -75,7 +75,7 @@ impl RealWorld {
             Act::Retire { role } => match K3sRole::of(role) {
                 Some(K3sRole::Agent) if !self.peers.listener.has_traffic_moved_away() => Outcome::Begun,
                 Some(role) => {
-                    self.peers.listener.ready.stopped();
+                    self.peers.listener.ready.record_k3s_stop();
                     self.drivers.prepare_for_k3s_stop().await;
                     self.k3s.retire(role).await
                 }

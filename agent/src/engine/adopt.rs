@@ -32,7 +32,7 @@ pub(super) type LastAdoptionResult = Option<(AdoptionStep, Result<(), String>)>;
 /// The migration to etcd begins with a copy of sqlite's file, while k3s is stopped. Whenever Muster starts or stops,
 /// it assumes that this copy has failed. k3s then goes back to sqlite, because a second copy would prolong the
 /// outage, and might be interrupted too. At any other step of the adoption, `read_adoption` drops this result.
-pub(super) fn interrupted_copy() -> LastAdoptionResult {
+pub(super) fn assume_interrupted_copy() -> LastAdoptionResult {
     Some((Switching(Switch::Datastore), Err("Muster was stopped while it copied sqlite's file".to_owned())))
 }
 
@@ -49,7 +49,7 @@ impl RealWorld {
             migration.map(|adoption| adoption.step).filter(|step| *step != Watching)
         };
         self.sqlite_job = Default::default();
-        self.adoption_work = interrupted_copy();
+        self.adoption_work = assume_interrupted_copy();
         let settings = self.settings.clone();
         let resume = async {
             while let Some(step) = migration_step(self) {
@@ -86,7 +86,7 @@ impl RealWorld {
         let (wal, sqlite) = disk.map(|disk| (disk.wal.clone(), disk.sqlite.clone())).unwrap_or_default();
         let last_result = self.adoption_work.as_ref().map(|(_, result)| result.clone());
         let is_migrating = step == Some(Trying(Switch::Datastore));
-        let sqlite_mib = if is_migrating { sqlite::mib(&self.k3s.paths).unwrap_or(0) } else { 0 };
+        let sqlite_mib = if is_migrating { sqlite::size_in_mib(&self.k3s.paths).unwrap_or(0) } else { 0 };
         AdoptionSeen { request, obstacle, wal, sqlite, sqlite_mib, last_result, ..AdoptionSeen::default() }
     }
 
@@ -103,7 +103,7 @@ impl RealWorld {
 
     /// The flags that only the installer's files have. Those files are about to be replaced.
     fn list_installer_flags(&self, flags: &K3sFlags, role: K3sRole) -> BTreeMap<String, serde_json::Value> {
-        settings::own_keys(flags, &self.resolve_with(None), role)
+        settings::find_machine_only_keys(flags, &self.resolve_with(None), role)
     }
 
     /// Why the adoption cannot go on, if anything prevents it: a refused flag or service, or a difference between
@@ -119,7 +119,7 @@ impl RealWorld {
             record.role().zip(record.certificate.as_ref()).context("there is no cluster")?;
         let (server, ca) = (Some(self.node.address), certificate.ca_hash.clone());
         // Compute Muster's flags as if the installer's were already saved in the operator's file.
-        let (path, keys) = (own::kept_file(&self.k3s.paths), self.list_installer_flags(&flags, role));
+        let (path, keys) = (own::user_file_path(&self.k3s.paths), self.list_installer_flags(&flags, role));
         let k3s =
             self.resolve_with(Some(OperatorsFile { path, keys, is_drop_in: false, text: String::new() }));
         let differences = match self.spec_with(&K3sWanted::InCluster { role: ledger_role, server, ca }, &k3s)
@@ -207,7 +207,7 @@ impl RealWorld {
         let paths = &self.k3s.paths.clone();
         let saved = Originals::save(paths, role, self.running_flags())?;
         saved.remove_replaced_config(paths)?;
-        own::write_kept(paths, &self.list_installer_flags(&saved.flags, role))?;
+        own::write_user_file(paths, &self.list_installer_flags(&saved.flags, role))?;
         self.configure(wanted).await?;
         fs::remove(&foreign_service::copy_path(paths))?;
         service::remove_gate(paths, role)
@@ -219,7 +219,7 @@ impl RealWorld {
         if !self.peers.listener.has_traffic_moved_away() {
             return Outcome::Begun;
         }
-        self.peers.listener.ready.stopped();
+        self.peers.listener.ready.record_k3s_stop();
         self.k3s.stop(role).await
     }
 }

@@ -38,7 +38,7 @@ pub(crate) struct Context<'a> {
     pub(super) listener: &'a mut Listener,
     pub(super) mailbox: Mailbox,
     pub(super) claim: Option<&'a Claim>,
-    pub(super) view: &'a watch::Receiver<Arc<PeerView>>,
+    pub(super) peer_view: &'a watch::Receiver<Arc<PeerView>>,
     pub(super) host: &'a Host,
     pub(super) record: Record,
     pub(super) retries: &'a mut Retries,
@@ -63,7 +63,7 @@ impl Context<'_> {
     }
 
     pub(crate) fn peers(&self) -> Arc<PeerView> {
-        self.view.borrow().clone()
+        self.peer_view.borrow().clone()
     }
 
     /// The current ledger. During a step it includes this tick's write, which the step's `View` does not.
@@ -111,7 +111,7 @@ pub(super) trait PrepareForK3sStop {
 /// A `Context`, plus the actions that the engine offers to a driver while it performs a step.
 pub(crate) struct Controls<'a> {
     pub(super) context: Context<'a>,
-    pub(super) others: &'a dyn PrepareForK3sStop,
+    pub(super) other_drivers: &'a dyn PrepareForK3sStop,
     pub(super) job: Option<StepWork>,
 }
 
@@ -148,22 +148,22 @@ impl Controls<'_> {
     }
 
     /// Hands etcd's leadership to another server.
-    pub(crate) async fn pass_leadership_on(&self) {
-        leadership::hand_over(self.http, self.k3s(), &self.node.name, self.view).await;
+    pub(crate) async fn hand_over_etcd_leadership(&self) {
+        leadership::hand_over(self.http, self.k3s(), &self.node.name, self.peer_view).await;
     }
 
     pub(crate) async fn prepare_for_k3s_stop(&self) {
-        self.others.prepare_for_k3s_stop().await;
+        self.other_drivers.prepare_for_k3s_stop().await;
     }
 
     /// Stops the k3s server at once, without waiting for systemd's order of units.
     pub(crate) async fn stop_server(&mut self) -> Outcome {
         self.prepare_for_k3s_stop().await;
-        self.context.k3s.stop_out_of_turn().await
+        self.context.k3s.stop_ignoring_unit_order().await
     }
 
     /// Drops the cached facts about k3s after a change, so that the next tick probes k3s again.
-    pub(crate) fn forget_k3s(&mut self) {
+    pub(crate) fn forget_k3s_facts(&mut self) {
         self.context.k3s.forget_facts();
     }
 

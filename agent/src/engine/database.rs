@@ -72,7 +72,7 @@ impl RevisionTracker {
         }
         let looks_restored =
             self.highest > 0 && muster_database::is_restored(self.highest, current, seen.raised_revision);
-        seen.restored = looks_restored && self.suspects_restore;
+        seen.was_restored = looks_restored && self.suspects_restore;
         self.suspects_restore = looks_restored;
         if !looks_restored {
             self.record(current);
@@ -211,7 +211,7 @@ impl Database {
         lock(&self.revision).record(raised);
         self.probe.output.amend(|last| {
             if let Some(Known::Yes(seen)) = last {
-                seen.restored = false;
+                seen.was_restored = false;
             }
         });
         Ok(Outcome::Done)

@@ -136,7 +136,7 @@ impl Drivers {
         let (before, rest) = self.running.split_at_mut(index);
         let (performer, after) = rest.split_at_mut(1);
 
-        let mut controls = Controls { context, others: &OtherDrivers { before, after }, job: None };
+        let mut controls = Controls { context, other_drivers: &OtherDrivers { before, after }, job: None };
         let outcome = performer[0].perform(act, seen, &mut controls).await?;
         if let Some(work) = controls.job.take() {
             self.jobs.begin(step.clone(), work, controls.wake);

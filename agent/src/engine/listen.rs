@@ -92,7 +92,7 @@ impl Listener {
     }
 
     /// Sets the addresses of removed machines. `None` means that they are unknown, so every caller is refused.
-    pub(super) fn refuse(&self, addresses: Option<BTreeSet<IpAddr>>) {
+    pub(super) fn set_removed_addresses(&self, addresses: Option<BTreeSet<IpAddr>>) {
         *lock(&self.removed_addresses) = addresses;
     }
 

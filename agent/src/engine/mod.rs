@@ -133,7 +133,7 @@ impl RealWorld {
             listener: &mut self.peers.listener,
             mailbox: self.peers.gossip.mailbox(),
             claim: self.peers.claim.as_ref(),
-            view: &self.peers.view,
+            peer_view: &self.peers.view,
             host: &self.host,
             record: lock(&self.ledger).record().clone(),
             retries: &mut self.memory.retries,

@@ -48,7 +48,7 @@ impl RealWorld {
         if self.k3s.has_seen_unknown_ca()
             && let Some(server) = peers.live().find(|claim| claim.role == Role::Server)
         {
-            self.peers.supervisors.check_again(server.address, self.node.address, now).await;
+            self.peers.supervisors.fetch_ca_if_stale(server.address, self.node.address, now).await;
         }
         self.k3s.learn_permanent_settings(&record, self.peers.supervisors.served_cas());
         self.k3s.choose_release(
@@ -56,9 +56,9 @@ impl RealWorld {
             &self.node.name,
             &peers,
             self.settings.servers,
-            self.reset.release.as_deref(),
+            self.reset.backup_release.as_deref(),
         );
-        self.peers.supervisors.ask_api(&self.settings, self.node.address, now, &record).await;
+        self.peers.supervisors.probe_api_addresses(&self.settings, self.node.address, now, &record).await;
         let k3s = self.k3s.seen(now, &record);
         self.reset.give_up_patch_release(&k3s.binary, &self.k3s);
         let host = self.host_seen(now, &peers, &record);
@@ -77,7 +77,7 @@ impl RealWorld {
         let features = drivers.read(Tick { now, record: &record, peers: &peers, k3s: &k3s }, context).await;
         Readings {
             now,
-            fresh_cluster: ClusterId::from_digest(&random),
+            fresh_cluster_id: ClusterId::from_digest(&random),
             random_bits,
             node: NodeFacts {
                 id: self.node.id.clone(),
@@ -87,13 +87,13 @@ impl RealWorld {
                 counter: self.peers.claim.as_ref().map_or(0, |claim| claim.counter),
                 fitness: self.host.class(),
             },
-            annul,
+            annul_request: annul,
             permission,
             host,
             shared: Arc::clone(&self.peers.parameters),
-            checks: self.peers.supervisors.checks(now, self.k3s.permanent()),
+            ca_checks: self.peers.supervisors.checks(now, self.k3s.permanent()),
             members: self.peers.supervisors.members(now),
-            members_are_fresh: self.peers.supervisors.take_fresh(),
+            members_are_fresh: self.peers.supervisors.take_members_are_fresh(),
             api: self.peers.supervisors.api(),
             discovery,
             database: self.database.read(now, &record, &self.settings),
@@ -152,7 +152,7 @@ impl RealWorld {
         let peer_claims = || peers.peers.values().map(|peer| &peer.claim);
         let is_cluster_host = |host: &str| {
             let matches_host = |name: &str, address: IpAddr| name == host || host.parse() == Ok(address);
-            self.settings.names_host(host)
+            self.settings.lists_host(host)
                 || matches_host(&self.node.name, self.node.address)
                 || peer_claims().any(|claim| matches_host(&claim.name, claim.address))
         };
@@ -205,7 +205,7 @@ impl RealWorld {
         };
         let mut unread = Vec::new();
         let recover = take_or_note_fault(read_unexpired(state, record), &mut unread);
-        // To fold is to give up this cluster and join another. `Requests::unread` holds only one fault, so a second
+        // To fold is to give up this cluster and join another. `Requests::unreadable_request` holds only one fault, so a second
         // fault becomes a warning.
         let fold = take_or_note_fault(
             read_unexpired(state, record),
@@ -214,11 +214,11 @@ impl RealWorld {
         Requests {
             leave,
             notice_ignored_because: None,
-            unread_leave,
+            unreadable_leave_request: unread_leave,
             pause: take_or_note_fault(read_unexpired(state, record), faults),
             recover,
             fold,
-            unread: unread.into_iter().next(),
+            unreadable_request: unread.into_iter().next(),
             drill: self.drill(now),
             notice: if self.settings.healing.leaves_on_notice { notice } else { None },
         }

@@ -72,7 +72,7 @@ pub(super) struct DamagedBackup {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct EtcdFiles {
     pub(super) log_end: Option<LogEnd>,
-    pub(super) votes: bool,
+    pub(super) is_voter: bool,
     pub(super) revision: Option<u64>,
 }
 
@@ -85,7 +85,7 @@ pub(super) struct Reset {
     /// The other machine that has the right to restore the cluster, if that made the preparation fail.
     pub(super) restorer: Option<String>,
     /// The release of the backup, if it must replace the installed one.
-    pub(super) release: Option<String>,
+    pub(super) backup_release: Option<String>,
     awaits_release: bool,
     /// Whether the installed k3s may restore the backup, because the backup's patch release could not be fetched.
     pub(super) accepts_older_patch: bool,
@@ -113,7 +113,7 @@ impl Reset {
             self.restorer = result.as_ref().err().and_then(RestoreClaimed::by);
             if let Some(NeedsRelease(release)) = result.as_ref().err().and_then(|error| error.downcast_ref())
             {
-                self.release = Some(release.clone());
+                self.backup_release = Some(release.clone());
                 self.awaits_release = true;
             }
             if let Some(DamagedBackup { id, cause }) =
@@ -144,7 +144,7 @@ impl Reset {
         let has_failed = self.awaits_release && matches!(binary, Binary::Failed { .. });
         let is_dispensable =
             |release: &mut String| has_failed && check_data_compatibility(release, &k3s.version()).is_ok();
-        let Some(release) = self.release.take_if(is_dispensable) else { return };
+        let Some(release) = self.backup_release.take_if(is_dispensable) else { return };
 
         tracing::warn!(release, "no source has the backup's k3s, so the installed one restores it");
         self.accepts_older_patch = true;
@@ -156,7 +156,7 @@ impl Reset {
         if self.poll_is_preparing() {
             return ResetSeen::Running;
         }
-        if self.awaits_release && self.release == Some(k3s.version()) {
+        if self.awaits_release && self.backup_release == Some(k3s.version()) {
             self.awaits_release = false;
             self.failure = None;
         }
@@ -201,7 +201,7 @@ impl RealWorld {
                 let logs = member.join("wal");
                 let read = move || EtcdFiles {
                     log_end: wal::read_log_end(&logs).assume_absent("a log without an end counts as unknown"),
-                    votes: wal::is_voter(&logs) == Known::Yes(true),
+                    is_voter: wal::is_voter(&logs) == Known::Yes(true),
                     revision: snapshot::read_revision(&member.join("snap/db")).ok(),
                 };
                 let files = tokio::task::spawn_blocking(read).await.unwrap_or_default();
@@ -227,7 +227,7 @@ impl RealWorld {
                     reset: reset.read_progress(&restore_files(&k3s.paths, ballot.counter), k3s).await,
                     sealed: reset.sealed_backup.as_ref() == Some(backup),
                     restorer: reset.restorer.clone(),
-                    damaged: reset.damaged.clone(),
+                    damaged_backups: reset.damaged.clone(),
                 }
             }
             _ => RestoreSeen::default(),
@@ -274,7 +274,7 @@ impl RealWorld {
                 if spec.encrypts()
                     && let Some(snapshot) = restores
                 {
-                    muster_k3s::secrets::key_file::before_restore(&paths, &snapshot)?;
+                    muster_k3s::secrets::key_file::prepare_for_restore(&paths, &snapshot)?;
                 }
                 place::put(&rendered)?;
                 anyhow::Ok(())

@@ -43,7 +43,7 @@ impl RealWorld {
             return Ok(Outcome::Begun);
         }
         self.drivers.prepare_for_k3s_stop().await;
-        self.peers.listener.ready.stopped();
+        self.peers.listener.ready.record_k3s_stop();
 
         // Gossip now that this server's health is unknown, so that the next server to restart does not count on
         // its vote. The Lease for restarts may expire before the next tick could say so.

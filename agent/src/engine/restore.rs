@@ -199,7 +199,9 @@ impl RestoreJob {
         match store.claim_restore(folder, restorer, heard, replaces.as_deref()).await? {
             ClaimResult::Granted => Ok(()),
             // The store ignores conditional writes, so it cannot rule out a rival. Only an operator may take that risk.
-            ClaimResult::Unknown if *is_ordered => Ok(store.claim_for_operator(folder, restorer).await?),
+            ClaimResult::Unknown if *is_ordered => {
+                Ok(store.write_marker_unconditionally(folder, restorer).await?)
+            }
             ClaimResult::Unknown => bail!(
                 "this bucket cannot tell whether another machine does the same. Run muster recover --from \
                  latest instead"
@@ -251,7 +253,7 @@ impl RestoreJob {
             "backup {id} is of a cluster in an external database, and holds files alone"
         );
         ensure!(
-            manifest.opens_with(&self.history),
+            manifest.can_be_decrypted_with(&self.history),
             "backup {id} needs the k3s token that it was made with, and this machine has another"
         );
         let can_read_data = check_data_compatibility(&header.k3s, &self.installed_release).is_ok();
@@ -271,8 +273,9 @@ impl RestoreJob {
             gone_nodes.extend(members);
         }
         let is_kept = |key: &[u8]| kept_node.is_some() && snapshot::name_of_node(key) == kept_node;
-        let is_left_out =
-            |key: &[u8]| snapshot::is_of_a_machine(key, |name| gone_nodes.contains(name)) && !is_kept(key);
+        let is_left_out = |key: &[u8]| {
+            snapshot::is_stale_machine_key(key, |name| gone_nodes.contains(name)) && !is_kept(key)
+        };
         let target = snapshot_path(&self.paths, &self.backup);
         // k3s encrypts its bootstrap data with the server password, which may have changed since the backup.
         let rekey = |entries| bootstrap::for_restore(entries, &[&self.passwords], &self.history);
@@ -305,7 +308,7 @@ impl RestoreJob {
         let spec = K3sSpec::founder(&self.node, settings, paths, &self.passwords)?
             .with_encryption(encryption::is_wanted(settings, paths));
         if spec.encrypts() {
-            key_file::before_restore(paths, snapshot)?;
+            key_file::prepare_for_restore(paths, snapshot)?;
         }
 
         // Write k3s's own token file, because a reset on an empty machine ignores the token in the configuration.

@@ -81,7 +81,7 @@ impl RealWorld {
         let encrypts = peer_encrypts.unwrap_or(spec.encrypts());
         let cluster_exists = is_joining || has_started;
         if encrypts && is_server && cluster_exists {
-            key_file::prevent_own_key(&self.k3s.paths)?;
+            key_file::prevent_key_generation(&self.k3s.paths)?;
         }
         Ok(spec.with_encryption(encrypts))
     }
@@ -94,9 +94,9 @@ impl RealWorld {
         // The default does no harm here, because k3s is not started while the database does not answer.
         let Known::Yes(database) = database else { return Ok(spec.with_encryption(by_default)) };
 
-        let encrypts = spec.encrypts() || database.encrypts.unwrap_or(by_default);
+        let encrypts = spec.encrypts() || database.encrypts_secrets.unwrap_or(by_default);
         if encrypts && database.keys == Keys::Saved {
-            key_file::prevent_own_key(paths)?;
+            key_file::prevent_key_generation(paths)?;
         }
         Ok(spec.with_encryption(encrypts))
     }
@@ -120,7 +120,7 @@ impl RealWorld {
         let trusted_ca = trusted_ca.with_context(|| format!("{base} does not show the cluster's CA"))?;
         let flags =
             encryption::fetch_server_flags(&self.http, &base, trusted_ca, &self.k3s.passwords.agent).await?;
-        self.k3s.join_with(flags.held);
+        self.k3s.adopt_server_flags(flags.manual_change_flags);
         Ok(Some(flags.encrypts))
     }
 }

@@ -175,7 +175,7 @@ pub(super) async fn assemble(
         database: Database::new(settings, k3s.passwords.server.clone(), &wake),
         backups: BackupStore::new(settings, &http, &wake),
         reset: Reset::new(flags),
-        adoption_work: super::adopt::interrupted_copy(),
+        adoption_work: super::adopt::assume_interrupted_copy(),
         sqlite_job: Job::default(),
         survey: Survey::new(&wake),
         instances: super::heal::instances::Instances::new(&wake),
@@ -227,7 +227,7 @@ fn explain_no_address(error: &AddressError) -> Why {
 }
 
 /// Appends to an error about the node's address where `node-ip` and `interface` are set.
-pub fn with_origins(error: &str, shown: &[ShownSetting]) -> String {
+pub fn append_setting_origins(error: &str, shown: &[ShownSetting]) -> String {
     let configured = shown
         .iter()
         .filter(|setting| ["node-ip", "interface"].contains(&&*setting.key) && setting.origin != "default");
@@ -427,7 +427,7 @@ fn open_ledger(settings: &Settings) -> Result<Ledger, Why> {
         );
     }
     // Starting gossip saves this flag, which locks older versions of Muster out before k3s's files change.
-    ledger.has_new_passwords = PasswordHistory::of(settings).has_changed();
+    ledger.has_new_passwords = PasswordHistory::of(settings).was_rotated();
     Ok(ledger)
 }
 
@@ -563,7 +563,8 @@ mod tests {
         let text = "servers = 1\nnode-ip = \"192.0.2.7\"\n";
         muster_host::testing::put(root.path(), "/etc/muster/conf.d/40-adopt.toml", text);
         let loaded = muster_k3s::settings::load(root.path(), &Default::default(), &Default::default());
-        let message = with_origins("gone", &loaded.map_or_else(|errors| errors.shown, |loaded| loaded.shown));
+        let message =
+            append_setting_origins("gone", &loaded.map_or_else(|errors| errors.shown, |loaded| loaded.shown));
         assert!(
             message.starts_with("gone; node-ip is set in /") && message.ends_with("40-adopt.toml:2"),
             "{message}"

@@ -152,12 +152,12 @@ mod tests {
         Started::record_start(&paths);
         let mut kept = last_good::LastGood::load(&paths);
         kept.note_written(&spec(250));
-        assert!(kept.untried().is_some(), "the new settings have their trial");
+        assert!(kept.find_untested_settings().is_some(), "the new settings have their trial");
         assert!(Started::warn_if_missing(&paths).is_none() && !kept.read().is_start_record_lost);
 
         fs::remove(&record).unwrap();
         assert!(
-            kept.untried().is_none() && kept.read().is_start_record_lost,
+            kept.find_untested_settings().is_none() && kept.read().is_start_record_lost,
             "k3s may run with other settings"
         );
         assert!(Started::warn_if_missing(&paths).is_some_and(|why| why.detail.contains(started::FILE.name)));

@@ -7,7 +7,7 @@ use muster_core::backup::StoreContents;
 use muster_core::config::Settings;
 use muster_core::decide::{Observed, tasks};
 use muster_core::types::Known;
-use muster_k3s::backup::store::{DescriptionCache, Store};
+use muster_k3s::backup::store::{HeaderCache, Store};
 use muster_k3s::backup::{BackupDir, Finder};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
@@ -70,7 +70,7 @@ struct Search {
     store: Arc<Store>,
     /// Whether new machines automatically restore a cluster whose heartbeat in the store has stopped.
     restores_automatically: bool,
-    cache: DescriptionCache,
+    cache: HeaderCache,
 }
 
 impl Sensor for Search {

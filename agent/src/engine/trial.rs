@@ -25,7 +25,7 @@ impl RealWorld {
         let node = self.k3s.facts().and_then(|facts| facts.endpoints.yes()?.node.yes());
         let read_saved_workloads = || RUNNING_WORKLOADS.read(&self.settings.state_dir);
         let check = self.health.workload_check.poll().map(|check| (check, read_saved_workloads()));
-        let untested_settings = self.k3s.last_good.untried();
+        let untested_settings = self.k3s.last_good.find_untested_settings();
         let settings_version = self.k3s.last_good.written.version();
         TrialReading {
             kubelet_release: node.and_then(|node| node.kubelet_version.clone()),
@@ -61,7 +61,7 @@ impl RealWorld {
                 lock(&stuck_pod).clone_from(&workloads.stuck_pod);
             }
             let unread = |cause: String| Unread { what: "the workloads".into(), cause: cause.into() };
-            Check { began, found: found.map(|workloads| workloads.running).map_err(unread) }
+            Check { began, workloads: found.map(|workloads| workloads.running).map_err(unread) }
         });
     }
 }

@@ -2,8 +2,8 @@
 //! starts or stops the background tasks, and switches gossip's keys in a token rotation.
 
 use muster_core::decide::change::wants_turn;
-use muster_core::decide::heal::{instances_to_look_up, is_missed, list_terminated_names};
-use muster_core::decide::{Observed, find_start_blocker, is_used_by_most, tasks};
+use muster_core::decide::heal::{counts_as_gone_without_node, instances_to_look_up, list_terminated_names};
+use muster_core::decide::{Observed, find_start_blocker, is_token_used_by_most_servers, tasks};
 use muster_core::types::chain;
 use muster_k3s::service::permit;
 
@@ -26,7 +26,7 @@ impl RealWorld {
         {
             tracing::warn!(error = %chain(&error), "the gate of k3s could not be told whether the database is the right one");
         }
-        if let Some(server_verdicts) = &seen.heal.judged {
+        if let Some(server_verdicts) = &seen.heal.server_verdicts {
             self.reporter.decisions.note_verdicts(server_verdicts);
         }
         requests::delete_expired(&self.settings.state_dir, &self.settings.run_dir, &seen.record);
@@ -55,7 +55,7 @@ impl RealWorld {
         let members = seen.own_members();
         let survey_input = SurveyInput {
             member_addresses: members.iter().filter_map(|member| member.address).collect(),
-            names: members.iter().map(|member| member.node.clone()).collect(),
+            member_names: members.iter().map(|member| member.node.clone()).collect(),
             terminated: list_terminated_names(
                 &seen.peers.peers,
                 &seen.discovery.terminated,
@@ -63,15 +63,19 @@ impl RealWorld {
             )
             .map(str::to_owned)
             .collect(),
-            misses_machines: seen.peers.peers.values().any(|peer| is_missed(&seen.heal, peer)),
+            may_have_machine_without_node: seen
+                .peers
+                .peers
+                .values()
+                .any(|peer| counts_as_gone_without_node(&seen.heal, peer)),
             has_cloud: seen.heal.instances.own.is_some(),
-            deletes_dead_agents: self.settings.healing.forget_agents.is_some(),
+            deletes_dead_agents: self.settings.healing.forget_agents_after.is_some(),
             pod_networks: self.settings.k3s.cluster_cidr.clone(),
             turn_wanted: wants_turn(seen),
         };
         self.health.vitals.run_if(tasks::reads_vitals(seen), || VitalsSensor(surveyor.clone().into()));
         self.watch_memory(seen);
-        self.peers.listener.refuse(seen.peers.list_removed_addresses());
+        self.peers.listener.set_removed_addresses(seen.peers.list_removed_addresses());
         self.survey.run_if(tasks::surveys(seen), surveyor, survey_input);
         self.instances.look_up(instances_to_look_up(seen), &self.settings.discovery.clouds);
         // Once the reason for a drain has passed, pods return, so the next change must drain this machine again.
@@ -101,7 +105,7 @@ impl RealWorld {
         if let Some((sending_token, also_accepted)) = supplies.gossip_tokens.take() {
             self.peers.old_tokens.switch_to(sending_token, also_accepted.as_ref());
         }
-        let may_retire_old_tokens = is_used_by_most(seen.view(), &self.settings);
+        let may_retire_old_tokens = is_token_used_by_most_servers(seen.view(), &self.settings);
         if let Some(keys) = self.peers.old_tokens.update(&seen.record, &seen.peers, may_retire_old_tokens) {
             self.peers.gossip.rotate(&keys);
         }

@@ -55,7 +55,7 @@ impl SpaceSensor {
 
         let etcd = self.reader.etcd().ok()?;
         let status = etcd.read_space(self.quota).await.ok()?;
-        let alarms = etcd.name_alarms(&status.full_members).await.ok()?;
+        let alarms = etcd.list_alarms_with_nodes(&status.full_members).await.ok()?;
         Some(Reading { usage: Some(status.usage), alarms })
     }
 }
@@ -119,7 +119,7 @@ impl Driver for SpaceDriver {
         }
 
         let reading = self.probe.get(tick.now);
-        if reading.usage.is_some_and(|usage| !usage.has_much_data()) {
+        if reading.usage.is_some_and(|usage| !usage.is_data_near_quota()) {
             self.largest.clear();
         }
         if reading.has_room() {

@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
-use muster_features::host_upkeep::{CorrectHost, HostUpkeep, is_watched};
+use muster_features::host_upkeep::{CorrectHost, HostUpkeep, checks_for_drift};
 use muster_host::{
     HostRequirements, LocalMachine, Tree, UPKEEP_INTERVAL, Upkeep, UpkeepCheck, list_drifted_rows, repair,
 };
@@ -78,12 +78,16 @@ impl Driver for UpkeepDriver {
     }
 
     fn update_sensors(&mut self, seen: View<'_, HostUpkeep>, context: &Context<'_>) {
-        self.ports
-            .run_if(is_watched(seen), || HostPortCheck { paths: context.k3s().paths.clone(), pod_index: 0 });
+        self.ports.run_if(checks_for_drift(seen), || HostPortCheck {
+            paths: context.k3s().paths.clone(),
+            pod_index: 0,
+        });
 
         let Some(wanted) = context.host_profile() else { return self.check.stop() };
-        self.check
-            .run_if(is_watched(seen), || HostCheck { tree: Tree::new(&context.k3s().paths.root), wanted });
+        self.check.run_if(checks_for_drift(seen), || HostCheck {
+            tree: Tree::new(&context.k3s().paths.root),
+            wanted,
+        });
     }
 
     async fn perform(

@@ -90,14 +90,19 @@ async fn take_step(step: Admitted<VolumeStep>, context: &Context<'_>) -> anyhow:
     let writer = context.reader().into_writer(&step)?;
     let api = writer.kube().required("this server has no admin certificate yet")?;
     match step.into_inner() {
-        VolumeStep::Name { node, claims } => api.record_local_claims(&node, claims.as_deref()).await?,
-        VolumeStep::Tie { volume, instance } => api.record_volume_instance(&volume, &instance).await?,
-        VolumeStep::Free { claim, volume, .. } => {
+        VolumeStep::RecordClaims { node, claims } => {
+            api.record_local_claims(&node, claims.as_deref()).await?
+        }
+        VolumeStep::RecordVolumeInstance { volume, instance } => {
+            api.record_volume_instance(&volume, &instance).await?
+        }
+        VolumeStep::ReplaceClaim { claim, volume, .. } => {
             // Require the admission policy, or any agent could have forged the instance on the volume's Node.
             api.require_protection(&context.node.name).await?;
             let claims = add_machines(api.list_local_claims().await?, context).claims;
-            let may_still_be_freed =
-                claims.iter().any(|pvc| pvc.volume == volume && pvc.is_expendable && !pvc.is_in_cluster());
+            let may_still_be_freed = claims
+                .iter()
+                .any(|pvc| pvc.volume == volume && pvc.is_expendable && !pvc.is_machine_in_cluster());
             if !may_still_be_freed {
                 return Ok(Outcome::Refused(format!(
                     "{claim} is not expendable any more, or its machine is back"
@@ -111,7 +116,7 @@ async fn take_step(step: Admitted<VolumeStep>, context: &Context<'_>) -> anyhow:
 
 /// Where a Node has no cloud instance, identifies a volume's machine by the live machine that has the Node's name.
 fn add_machines(list: ClaimList, context: &Context<'_>) -> ClaimList {
-    list.with_machines(&Vec::from_iter(context.peers().live().chain(context.claim())))
+    list.with_substitute_instances(&Vec::from_iter(context.peers().live().chain(context.claim())))
 }
 
 struct Lister {

@@ -14,7 +14,7 @@ use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::ledger::Record;
 use muster_core::types::{Known, MusterProgress, MusterRelease, MusterStage, Sha256, chain};
-use muster_features::muster_upgrade::{Installed, MusterStep, MusterUpgrade, after_fetching};
+use muster_features::muster_upgrade::{Installed, MusterStep, MusterUpgrade, progress_after_fetch};
 use muster_k3s::release::Arch;
 use muster_k3s::{PACKAGED_MUSTER, is_read_only, program};
 use muster_sys::edge::fs;
@@ -219,7 +219,7 @@ impl Download {
             _ if running != program("muster") => Installed::ByHand,
             _ => Installed::ByUp,
         };
-        after_fetching(release, installed, failure.map(|cause| format!("{cause:#}")).as_deref())
+        progress_after_fetch(release, installed, failure.map(|cause| format!("{cause:#}")).as_deref())
     }
 
     async fn fetch(&self, sum: &str) -> anyhow::Result<()> {

@@ -39,7 +39,7 @@ impl Driver for PasswordDriver {
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Passwords {
         let k3s = context.k3s();
-        if !k3s.password_history.has_changed() {
+        if !k3s.password_history.was_rotated() {
             return Passwords::default();
         }
         let has_only_newest = self.last_ids == Some([k3s.password_history.newest().id()].into());
@@ -79,7 +79,7 @@ impl Driver for PasswordDriver {
         let old_ids: Vec<String> = all_but_newest.filter(|id| entries.contains_key(id)).collect();
         match step.get() {
             PasswordStep::AddPassword if !entries.contains_key(&wanted.id()) => {
-                let value = bootstrap::entry_for(wanted, &entries, &k3s.password_history)?;
+                let value = bootstrap::build_entry_for(wanted, &entries, &k3s.password_history)?;
                 etcd.add_bootstrap_entry(&wanted.id(), &value).await.map(|()| Outcome::Done)
             }
             PasswordStep::RemoveOldPasswords if !old_ids.is_empty() => {

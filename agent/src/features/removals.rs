@@ -9,7 +9,7 @@ use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::identity::removals::Removals;
 use muster_core::types::{CaHash, Known};
-use muster_features::removals::{RemovalStep, RemovedMachines, list_refused, merge_record};
+use muster_features::removals::{RemovalStep, RemovedMachines, list_refused, merge_removals};
 use muster_kube::removals::ListedRemovals;
 use muster_sys::edge::fs::state::{AnyStateFile, StateFile};
 use serde::{Deserialize, Serialize};
@@ -107,7 +107,7 @@ impl Driver for RemovalDriver {
         seen: View<'_, RemovedMachines>,
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
-        let machines = merge_record(seen);
+        let machines = merge_removals(seen);
         if *step.get() == RemovalStep::Save {
             let certificate = seen.record.certificate.as_ref().context("this machine knows no cluster")?;
             let saved = Saved { ca_hash: certificate.ca_hash.clone(), machines };

@@ -162,7 +162,7 @@ pub(super) struct RevisionDriver {
 impl Driver for RevisionDriver {
     type Feature = ClusterSettings;
     const STATE_FILES: &[&dyn AnyStateFile] =
-        &[&APPLIED, &REQUEST, &cluster_files::REPLACED, &cluster_files::PLACED];
+        &[&APPLIED, &REQUEST, &cluster_files::ORIGINALS, &cluster_files::PLACED_DIGESTS];
 
     async fn start(context: &Context<'_>, launch: &Launch<'_>) -> Self {
         let settings = context.settings;
@@ -175,7 +175,7 @@ impl Driver for RevisionDriver {
             APPLIED.read(state_dir).assume_absent("the change is then tried again").unwrap_or_default();
         let is_worker = settings.cluster_keys().is_none();
         let mut keeper = RevisionKeeper::new(stored, applied, is_worker);
-        keeper.running = launch.loaded.revision.values.clone();
+        keeper.running_values = launch.loaded.revision.values.clone();
         keeper.running_import.clone_from(&launch.loaded.sources.imported);
         keeper.claim.overrides = brief(&launch.loaded.sources.list_overrides().join(", "));
         Self {
@@ -369,7 +369,9 @@ impl RevisionDriver {
             .and_then(|their_revision| their_revision.files.as_ref());
         let may_be_server = other.eligible || other.role == Role::Server;
         their_files
-            .map(|their_files| local_files::list_lacking(&self.local_files, their_files, may_be_server))
+            .map(|their_files| {
+                local_files::list_missing_on_peer(&self.local_files, their_files, may_be_server)
+            })
             .unwrap_or_default()
     }
 
@@ -398,7 +400,7 @@ impl RevisionDriver {
         self.import_warning = import::report_ignored_line(paths, loaded)
             .or_else(|| import::report_differing_key(loaded, seen.core.running_for()));
 
-        self.local_files = local_files::list_local(paths, loaded);
+        self.local_files = local_files::list_undistributed_files(paths, loaded);
         self.keeper.claim.files = Some(local_files::encode_names(&self.local_files));
 
         let missing = list_missing_files(paths, loaded).into_iter().next();
@@ -425,7 +427,7 @@ impl RevisionDriver {
                 ..their_revision.clone()
             }),
             differs: [
-                progress::differences(seen, claim),
+                progress::list_differing_parameters(seen, claim),
                 list_differing_parts(
                     &self.keeper.claim.digests,
                     claim.restart.revision.as_ref().map_or("", |their_revision| &their_revision.digests),

@@ -82,7 +82,7 @@ async fn change_keys(controls: &mut Controls<'_>, step: KeyStep) -> Outcome {
     };
     let outcome = api.run_step(step).await.map_or_else(Outcome::failed, |()| Outcome::Done);
     // The step may have changed k3s, so drop the cached facts about it.
-    controls.forget_k3s();
+    controls.forget_k3s_facts();
     outcome
 }
 
@@ -92,7 +92,7 @@ fn read_keys(context: &Context<'_>) -> KeysSeen {
     let (current_files, _changed_at) = &k3s.on_disk;
     let settings = &context.settings.k3s;
     KeysSeen {
-        count: key_file::count(&k3s.paths),
+        count: key_file::count_keys(&k3s.paths),
         is_encryption_wanted: encryption::is_wanted(settings, &k3s.paths),
         obstacle: encryption::find_rotation_obstacle(settings, &k3s.paths, &k3s.version()),
         on_disk: current_files.as_ref().and_then(Started::key_state),

@@ -26,7 +26,7 @@ const WRITES: &[Write] = &[
         purpose: Purpose {
             why: "One machine at a time heals, restarts or runs a drill",
             stopped_by: "",
-            undone: "Delete them after Muster has gone",
+            how_to_undo: "Delete them after Muster has gone",
         },
     },
     Write {
@@ -38,7 +38,7 @@ const WRITES: &[Write] = &[
         purpose: Purpose {
             why: "Commands with `--kubeconfig` read them",
             stopped_by: "",
-            undone: "Delete them after Muster has gone",
+            how_to_undo: "Delete them after Muster has gone",
         },
     },
     Write {
@@ -49,7 +49,7 @@ const WRITES: &[Write] = &[
         purpose: Purpose {
             why: "`kubectl` shows what Muster did, and whether it needs an operator",
             stopped_by: "",
-            undone: "Events expire. The condition goes with its Node",
+            how_to_undo: "Events expire. The condition goes with its Node",
         },
     },
     Write {
@@ -61,7 +61,7 @@ const WRITES: &[Write] = &[
         purpose: Purpose {
             why: "They tell a machine from a later one of the same name",
             stopped_by: "",
-            undone: "They go with their Node",
+            how_to_undo: "They go with their Node",
         },
     },
     Write {
@@ -69,7 +69,7 @@ const WRITES: &[Write] = &[
         purpose: Purpose {
             why: "The cluster autoscaler must not remove a server",
             stopped_by: "A value of your own",
-            undone: "It goes when the server becomes an agent",
+            how_to_undo: "It goes when the server becomes an agent",
         },
     },
     Write {
@@ -87,7 +87,7 @@ const WRITES: &[Write] = &[
         purpose: Purpose {
             why: "A machine keeps its Node when its role changes",
             stopped_by: NO_HEALING,
-            undone: "With the next change of its role",
+            how_to_undo: "With the next change of its role",
         },
     },
     Write {
@@ -98,7 +98,7 @@ const WRITES: &[Write] = &[
         purpose: Purpose {
             why: "A machine is drained before it reboots or leaves. The labels also carry the order to become a server",
             stopped_by: "`healing.mode = \"off\"` and `healing.notices = \"ignore\"`, apart from your commands",
-            undone: "Muster removes its cordon afterwards, and leaves yours",
+            how_to_undo: "Muster removes its cordon afterwards, and leaves yours",
         },
     },
     Write {
@@ -106,7 +106,7 @@ const WRITES: &[Write] = &[
         purpose: Purpose {
             why: "They carry the requests of `muster remove` and `muster reboot`",
             stopped_by: "Only those commands write them",
-            undone: "`muster reboot --cancel`. They go after the reboot, or with their Node",
+            how_to_undo: "`muster reboot --cancel`. They go after the reboot, or with their Node",
         },
     },
     Write {
@@ -117,7 +117,7 @@ const WRITES: &[Write] = &[
         purpose: Purpose {
             why: "The taint `out-of-service` frees the pods and volumes of a machine that you or its cloud declare gone",
             stopped_by: "`healing.mode = \"off\"`, apart from `muster recover --destroyed`",
-            undone: "Muster removes both if the machine returns",
+            how_to_undo: "Muster removes both if the machine returns",
         },
     },
     Write {
@@ -128,7 +128,7 @@ const WRITES: &[Write] = &[
         purpose: Purpose {
             why: "Its machine has left or is gone, or a new machine has its name",
             stopped_by: "`healing.mode = \"off\"` keeps the Nodes of machines that are gone",
-            undone: "A machine that returns registers a new Node",
+            how_to_undo: "A machine that returns registers a new Node",
         },
     },
     Write {
@@ -140,7 +140,7 @@ const WRITES: &[Write] = &[
         purpose: Purpose {
             why: "`muster secrets repair` saves Secrets again, so that every server can read them",
             stopped_by: "Only that command writes them",
-            undone: "Their content does not change",
+            how_to_undo: "Their content does not change",
         },
     },
     Write {
@@ -155,7 +155,7 @@ const WRITES: &[Write] = &[
                   Before Muster deletes a Node, it replaces local-path's `hostPath` volumes there with ones whose \
                   pods wait for a missing directory. Meanwhile a ConfigMap with the label `muster.internal/rebind` has a copy of the old one",
             stopped_by: "Nothing else writes them",
-            undone: "Run `muster rebind` on the old node",
+            how_to_undo: "Run `muster rebind` on the old node",
         },
     },
 ];

@@ -24,7 +24,7 @@ fn quote_paths<P: AsRef<Path>>(paths: impl IntoIterator<Item = P>) -> String {
 
 /// One row: what changes, why, which setting stops it, and how it is undone. An empty text is an empty cell.
 fn row(what: impl Into<String>, [why, stopped_by, undone]: [&'static str; 3]) -> (String, Purpose) {
-    (what.into(), Purpose { why, stopped_by, undone })
+    (what.into(), Purpose { why, stopped_by, how_to_undo: undone })
 }
 
 pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {

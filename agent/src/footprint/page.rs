@@ -12,7 +12,7 @@ use super::host;
 
 fn render_table(rows: Vec<(String, Purpose)>) -> String {
     let mut text = String::from("| what | why | stopped by | undone |\n|---|---|---|---|\n");
-    for (what, Purpose { why, stopped_by, undone }) in rows {
+    for (what, Purpose { why, stopped_by, how_to_undo: undone }) in rows {
         writeln!(text, "| {what} | {why} | {stopped_by} | {undone} |").unwrap();
     }
     text

@@ -62,8 +62,8 @@ fn a_released_ledger_opens_means_the_same_and_survives_a_downgrade() {
         assert_eq!(record.data, Data::Member { role, cluster: certificate.cluster_id.clone() }, "{name}");
         assert_eq!((certificate.founder_name.as_str(), certificate.first_servers.len()), (founder, 3));
         let gate = GateLedger::of(&record);
-        assert!(gate.member && gate.recovery_obstacle.is_none() && !gate.annulled, "{name}: {gate:?}");
-        assert_eq!(gate.certificate.unwrap(), certificate.ca_hash);
+        assert!(gate.is_member && gate.recovery_obstacle.is_none() && !gate.is_annulled, "{name}: {gate:?}");
+        assert_eq!(gate.ca_hash.unwrap(), certificate.ca_hash);
         assert_eq!(
             types::recovery::recovery_number(record.recovery.as_ref()),
             u64::from(name.contains("recovered"))
@@ -276,7 +276,10 @@ fn the_gate_reads_released_configurations_of_k3s() {
     for (name, role) in [("config-server.yaml", "server"), ("config-agent.yaml", "agent")] {
         for release in [FIRST, SECOND, V0_5_0, V0_6_0, V0_7_0] {
             let config = muster_k3s::parse_config(&sample(release, name)).unwrap();
-            assert!(config.server.is_some() && !config.cluster_init && config.argument.is_none(), "{role}");
+            assert!(
+                config.server.is_some() && !config.cluster_init && config.cluster_deciding_argument.is_none(),
+                "{role}"
+            );
             assert_eq!(config.data_dir.as_deref(), Some(Path::new("/var/lib/rancher/k3s")));
         }
     }

@@ -62,7 +62,7 @@ fn is_generated(path: &Path) -> bool {
 }
 
 /// The operator's files that k3s reads here without a flag.
-pub(crate) fn list_implicit(paths: &Paths) -> Vec<LocalFile> {
+pub(crate) fn list_implicit_files(paths: &Paths) -> Vec<LocalFile> {
     let mut files = Vec::new();
 
     // `StaticPod` (for all machines) and `ServerPod` (for servers) share a directory. Nothing tells whether agents
@@ -95,12 +95,12 @@ pub(crate) fn list_implicit(paths: &Paths) -> Vec<LocalFile> {
 }
 
 /// The files that a setting refers to or that k3s reads implicitly, unless the revision distributes them.
-pub(crate) fn list_local(paths: &Paths, loaded: &Loaded) -> Vec<LocalFile> {
+pub(crate) fn list_undistributed_files(paths: &Paths, loaded: &Loaded) -> Vec<LocalFile> {
     let named =
         list_named_files(paths, loaded).into_iter().filter(|file| !fs::known_there(&file.path).is_absent());
     let named = named.map(|file| LocalFile::new(paths, file.path, file.is_for_agents));
 
-    let all = named.chain(list_implicit(paths));
+    let all = named.chain(list_implicit_files(paths));
     all.filter(|file| !is_carried(paths, &loaded.revision, &file.path)).take(MAX_GOSSIPED_FILES).collect()
 }
 
@@ -148,7 +148,11 @@ pub(crate) fn encode_names(files: &[LocalFile]) -> String {
 }
 
 /// The paths of our files that another machine needs and lacks. `peer_hashes` is that machine's `encode_names`.
-pub(crate) fn list_lacking(own_files: &[LocalFile], peer_hashes: &str, may_be_server: bool) -> Vec<String> {
+pub(crate) fn list_missing_on_peer(
+    own_files: &[LocalFile],
+    peer_hashes: &str,
+    may_be_server: bool,
+) -> Vec<String> {
     // A full list may have been truncated, so nothing can be reported as missing from it.
     let may_be_truncated = peer_hashes.len() >= MAX_GOSSIPED_FILES * HASH_DIGITS;
     let peer_has = |file: &LocalFile| {
@@ -181,18 +185,18 @@ mod tests {
         ] {
             old.write(&format!("var/lib/rancher/k3s/{file}"), "");
         }
-        let list = |files| list_local(&old.paths, &old.propose(&revision("", files)).unwrap());
+        let list = |files| list_undistributed_files(&old.paths, &old.propose(&revision("", files)).unwrap());
         let names = |paths: Vec<String>| {
             Vec::from_iter(paths.iter().filter_map(|path| path.rsplit('/').next())).join(" ")
         };
 
         let own_files = list(&[]);
         assert_eq!(
-            names(list_lacking(&own_files, "", true)),
+            names(list_missing_on_peer(&own_files, "", true)),
             "oidc.pem traefik.yaml.skip kube-vip.yaml config.toml.tmpl"
         );
-        assert_eq!(names(list_lacking(&own_files, "", false)), "config.toml.tmpl");
-        assert_eq!(names(list_lacking(&own_files, &encode_names(&own_files[1..]), true)), "oidc.pem");
+        assert_eq!(names(list_missing_on_peer(&own_files, "", false)), "config.toml.tmpl");
+        assert_eq!(names(list_missing_on_peer(&own_files, &encode_names(&own_files[1..]), true)), "oidc.pem");
         assert_eq!(list(&[("server-pods/kube-vip.yaml", "")]).len(), 3);
     }
 }

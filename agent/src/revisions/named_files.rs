@@ -10,7 +10,7 @@ use muster_config::flag_files::{NamedFile, NamedFiles};
 use muster_core::config::revisions::Revision;
 use muster_core::gossip::WantedRole;
 use muster_k3s::Paths;
-use muster_k3s::config::cluster_files::{REPLACED, read_with};
+use muster_k3s::config::cluster_files::{ORIGINALS, read_with};
 use muster_k3s::config::config_file::read_mapping;
 use muster_k3s::config::own;
 use muster_sys::edge::fs;
@@ -63,7 +63,7 @@ pub(crate) fn list_missing_files(paths: &Paths, loaded: &Loaded) -> Vec<NamedFil
     // A file that only an earlier revision carried will be removed, so it counts as missing. `REPLACED` records
     // what was at each path before a revision wrote there: `None` if there was no file.
     let originals =
-        REPLACED.read(&paths.state_dir).assume_absent("no file is removed while this record is damaged");
+        ORIGINALS.read(&paths.state_dir).assume_absent("no file is removed while this record is damaged");
     let added_by_revision = originals.iter().flatten().filter(|(_, original)| original.is_none());
     let to_be_removed: Vec<PathBuf> =
         added_by_revision.filter_map(|(name, _)| path_of(paths, name).ok()).collect();

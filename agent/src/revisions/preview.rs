@@ -55,8 +55,8 @@ impl Effects {
     pub(crate) fn of(paths: &Paths, ca: &CaHash, before: &Loaded, after: &Loaded) -> anyhow::Result<Self> {
         // A state is this server's own settings and files, with a revision applied on top.
         let base = read_cluster(paths, before, &after.revision.files.keys().cloned().collect());
-        let old_state = base.state(&before.revision);
-        let new_state = base.state(&after.revision);
+        let old_state = base.effective_state(&before.revision);
+        let new_state = base.effective_state(&after.revision);
 
         let needs_restart = |role| {
             anyhow::Ok(

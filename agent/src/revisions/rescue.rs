@@ -64,7 +64,7 @@ impl Rescue {
         // because only a running loop can admit a change.
         let request =
             REQUEST.read(state_dir).assume_absent("the command then times out, and tells the operator");
-        let copies = self.fetched.drain(..).chain(request.filter(|copy| !copy.is_on_trial()));
+        let copies = self.fetched.drain(..).chain(request.filter(|copy| !copy.is_trying_new_settings()));
         // The CA identifies the cluster. Any stamp is newer than that of a damaged file (`None`).
         let newer =
             copies.filter(|copy| copy.ca == certificate.ca_hash && Some(&copy.stamp) > saved_stamp.as_ref());

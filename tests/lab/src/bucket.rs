@@ -692,7 +692,7 @@ mod tests {
             bytes: bytes.len() as u64,
         };
         assert_eq!(found, expected);
-        assert_eq!(store.about(&found).await.unwrap().unwrap(), large);
+        assert_eq!(store.read_header(&found).await.unwrap().unwrap(), large);
         let path = place.room.path().join("again");
         store.fetch(&found, &mut std::fs::File::create(&path).unwrap()).await.unwrap();
         assert!(std::fs::read(&path).unwrap() == bytes, "it came back changed");
@@ -726,7 +726,7 @@ mod tests {
             place.keep(&store, &about, 10).await.unwrap();
 
             assert!(place.bucket.keys()[0].starts_with(&format!("{odd}/lab-")));
-            assert_eq!(store.about(&store.list().await.unwrap()[0]).await.unwrap().unwrap(), about);
+            assert_eq!(store.read_header(&store.list().await.unwrap()[0]).await.unwrap().unwrap(), about);
         }
     }
 
@@ -781,7 +781,7 @@ mod tests {
         let bytes = place.keep(&store, &new, 33 << 20).await.unwrap();
         assert_eq!(ids(&store).await, [old.id.clone(), new.id.clone()]);
         let found = store.list().await.unwrap().pop().unwrap();
-        assert_eq!(store.about(&found).await.unwrap().unwrap(), new);
+        assert_eq!(store.read_header(&found).await.unwrap().unwrap(), new);
         let path = place.room.path().join("again");
         store.fetch(&found, &mut std::fs::File::create(&path).unwrap()).await.unwrap();
         assert!(std::fs::read(&path).unwrap() == bytes, "it came back changed");
@@ -818,7 +818,7 @@ mod tests {
             let heard: BTreeSet<String> = heard.iter().map(|node| (*node).to_owned()).collect();
             store.claim_restore("0011", &who, &heard, replaces).await.unwrap()
         };
-        assert_eq!(store.restorer("0011").await.unwrap(), None);
+        assert_eq!(store.read_restorer("0011").await.unwrap(), None);
         assert_eq!(claim(one("a", 1), &[], None).await, ClaimResult::Granted);
         assert_eq!(claim(one("a", 1), &[], None).await, ClaimResult::Granted, "asked again after a crash");
         assert_eq!(
@@ -842,7 +842,7 @@ mod tests {
             "a word about another one"
         );
         assert_eq!(claim(one("x", 9), &[], Some("b")).await, ClaimResult::Granted);
-        assert_eq!(store.restorer("0011").await.unwrap(), Some(one("x", 9)));
+        assert_eq!(store.read_restorer("0011").await.unwrap(), Some(one("x", 9)));
         // Once others may vote for its cluster, it remains the only restorer.
         assert_eq!(store.seal_marker("0011", "b").await.unwrap(), ClaimResult::HeldBy(one("x", 9)));
         assert_eq!(store.seal_marker("0011", "x").await.unwrap(), ClaimResult::Granted);
@@ -864,13 +864,13 @@ mod tests {
             for _ in 0..2 {
                 assert_eq!(claim("a").await, ClaimResult::Unknown, "{mood:?}");
             }
-            store.claim_for_operator("0011", &one("a")).await.unwrap();
+            store.write_marker_unconditionally("0011", &one("a")).await.unwrap();
             assert_eq!(claim("b").await, ClaimResult::HeldBy(one("a")), "{mood:?}: its mark is left alone");
             assert!(matches!(
                 store.seal_marker("0011", "a").await.unwrap(),
                 ClaimResult::Granted | ClaimResult::Unknown
             ));
-            assert!(store.restorer("0011").await.unwrap().unwrap().sealed, "{mood:?}");
+            assert!(store.read_restorer("0011").await.unwrap().unwrap().sealed, "{mood:?}");
         }
     }
 
@@ -890,7 +890,7 @@ mod tests {
             ClaimResult::Unknown
         );
         assert_eq!(store.seal_marker("0011", "a").await.unwrap(), ClaimResult::Unknown);
-        assert!(store.restorer("0011").await.unwrap().unwrap().sealed);
+        assert!(store.read_restorer("0011").await.unwrap().unwrap().sealed);
     }
 
     #[tokio::test]

@@ -210,7 +210,7 @@ pub(crate) fn get_as(
     in_namespace(&namespace, || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let ask =
-            HttpRequest { url, trust: &Trust::Anyone, credentials, timeout: within, most_bytes: 8 << 20 };
+            HttpRequest { url, trust: &Trust::Anyone, credentials, timeout: within, max_body_bytes: 8 << 20 };
         let answer = runtime.block_on(client().get(&ask))?;
         ensure!(answer.status == 200, "{url} answers {}: {}", answer.status, answer.excerpt());
         Ok(answer.body)

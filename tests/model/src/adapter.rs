@@ -158,7 +158,7 @@ fn ask(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &Answers
             live: *live,
             // A late node claims that it does not take part.
             eligible: (*n < model.first_late() || model.control == Control::NoDoor) && model.may_found(*n),
-            unlisted: !model.may_found(*n),
+            is_not_in_founders: !model.may_found(*n),
             is_over_voter_limit: false,
             era: 1,
             parameters: Parameters::default().hash(),
@@ -184,10 +184,10 @@ fn ask(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &Answers
         permission: if node.struck && model.control != Control::NoDoor { closed() } else { Permission::Open },
         is_voter_limit_lifted: false,
         restorer: None,
-        fresh_cluster: ClusterId::from_digest(&[node.disk.proposal.map_or(0, |(b, _)| b.0); 32]),
+        fresh_cluster_id: ClusterId::from_digest(&[node.disk.proposal.map_or(0, |(b, _)| b.0); 32]),
     };
     let judgement = controlled(model.control, &own, &others, &terms, &Served(answers));
-    let durable = judgement.moves.into_iter().find(|m| !matches!(m, Move::Check(_)))?;
+    let durable = judgement.moves.into_iter().find(|m| !matches!(m, Move::FetchCa(_)))?;
     Some(match durable {
         Move::RecordVoters(heard) => {
             let bits: BTreeMap<u8, ()> = heard.iter().map(|id| (self::node(id), ())).collect();
@@ -200,7 +200,7 @@ fn ask(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &Answers
         Move::Propose(certificate) => Step::Propose(value(&certificate)),
         Move::Withdraw => Step::Withdraw,
         Move::StartProvisional => Step::Start,
-        Move::Check(_) => unreachable!("filtered above"),
+        Move::FetchCa(_) => unreachable!("filtered above"),
     })
 }
 

@@ -1,6 +1,6 @@
 //! The models: the number of identities, the possible faults, the control, and the expected result.
 
-use muster_core::founding::quorum::{votes_among, votes_for_listed_founders};
+use muster_core::founding::quorum::{majority_of, votes_for_listed_founders};
 
 /// One deliberate defect, outside the shipped code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -271,7 +271,7 @@ pub const MODELS: &[Founding] = &[
     Founding {
         name: "machines-3-grown",
         what: "machines = 3, and a fourth boots while they vote: two clusters must be found",
-        founders: votes_among(3),
+        founders: majority_of(3),
         identities: 4,
         hearing: true,
         ..CONTROL

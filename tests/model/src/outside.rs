@@ -132,8 +132,8 @@ impl State {
             release: String::new(),
             revision: 0,
             raised_revision: 0,
-            encrypts: None,
-            restored: false,
+            encrypts_secrets: None,
+            was_restored: false,
         }
     }
 

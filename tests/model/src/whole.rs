@@ -348,24 +348,24 @@ impl State {
             permission: muster_core::founding::PermissionSeen::default(),
             host: HostSeen { prepared: true, ..HostSeen::default() },
             peers: Arc::new(peers),
-            shared: Arc::clone(shared),
+            shared_parameters: Arc::clone(shared),
             watch: Watch {
                 hung_since: None,
                 not_serving_since: None,
-                loaded_at: None,
+                etcd_load_progressed_at: None,
                 stalled_since: None,
                 failed_joins: 0,
                 discarded_at: Instant::ZERO,
                 peers_stable_since: long_ago,
                 nominee_since: long_ago,
                 retry_at: long_ago,
-                started: long_ago,
+                muster_started_at: long_ago,
                 // k3s logs nothing here. A member whose etcd ran and that has no vote counts as voteless for
                 // a long time.
                 removal_reported_since: None,
                 voteless_since: (machine.running && machine.data.is_some() && !self.votes(n))
                     .then_some(long_ago),
-                voted: machine.running && self.votes(n),
+                was_etcd_voter: machine.running && self.votes(n),
                 // Start timeouts are not modelled.
                 trying_for: Duration::ZERO,
                 gave_up_at: None,

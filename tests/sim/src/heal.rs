@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use muster_core::decide::change::wants_turn;
-use muster_core::decide::heal::{Holder, NodeSeen, Order, Remedy, list_terminated_names};
+use muster_core::decide::heal::{LeaseHolder, NodeSeen, Order, Remedy, list_terminated_names};
 use muster_core::decide::{K3sSeen, Observed, OwnNode, Readings, tasks};
 use muster_core::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out};
 use muster_core::gossip::Role;
@@ -93,7 +93,7 @@ impl One<'_> {
         machine.healer.keep(serves, (ask, names), now);
         (heal.survey, heal.drains) = (machine.healer.reading(seen.now), machine.healer.drains());
         heal.requests.leave.clone_from(&machine.healer.leave);
-        seen.discovery.group.hook_holds = machine.healer.has_notice;
+        seen.discovery.group.is_held_by_termination_hook = machine.healer.has_notice;
         heal.requests.notice = machine.healer.has_notice.then(|| "its group ends it".to_owned());
         heal.requests.recover = machine.words.recovery(now, &seen.record);
         heal.restart.restarted_at = machine.healer.restarted;
@@ -101,7 +101,8 @@ impl One<'_> {
         match (control, &mut heal.survey.nodes) {
             (Control::WithoutLease, _) => {
                 let id = seen.node.id.as_str().to_owned();
-                heal.survey.lease = Known::Yes(Holder { id, until: Some(seen.now + Duration::from_secs(9)) });
+                heal.survey.lease =
+                    Known::Yes(LeaseHolder { id, until: Some(seen.now + Duration::from_secs(9)) });
             }
             (Control::RebootsTogether, Known::Yes(nodes)) => {
                 nodes.retain(|node| node.server || node.order.is_none());
@@ -364,7 +365,7 @@ impl ClusterOps for InMemory<'_, '_> {
         match change {
             NodeChange::OrderServer(_) => give(Order::Server),
             NodeChange::OrderReboot => give(Order::Reboot),
-            NodeChange::SetGone(gone) => self.one.tell_gone(cluster, &node.name, gone),
+            NodeChange::SetOutOfService(gone) => self.one.tell_gone(cluster, &node.name, gone),
             NodeChange::MarkReadyUnknown => {
                 Outcome::Failed("the simulated kubelets have no Leases".to_owned())
             }

@@ -81,7 +81,7 @@ pub fn one(at: usize, founders: usize, script: Script, dice: &mut Dice) -> Setti
         settings.role = WantedRole::Agent;
     }
     settings.healing.grace = Duration::from_secs(30);
-    settings.healing.patience = Duration::from_secs(60);
+    settings.healing.promotion_timeout = Duration::from_secs(60);
     settings.healing.drain = Duration::from_secs(10);
     let floats = script.seed % 4 == 3
         || matches!(

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster_core::decide::heal::{Held, NodeSeen, Order};
+use muster_core::decide::heal::{NodeSeen, Order, VolumeState};
 use muster_core::k3s::lease::LeaseSeen;
 use muster_core::types::{Instance, Instant, Known, NodeReady};
 
@@ -99,7 +99,11 @@ impl Node {
             server: self.labelled(),
             deleting: self.deleting.is_some(),
             addresses: vec![address(self.at)],
-            held: Held { volumes: self.has_volumes(), destroyed: self.freed, freed: self.freed },
+            volume_state: VolumeState {
+                has_volumes: self.has_volumes(),
+                is_declared_destroyed: self.freed,
+                is_freed: self.freed,
+            },
         }
     }
 }

@@ -222,7 +222,7 @@ impl World {
         for settings in self.settings.iter_mut().map(Arc::make_mut) {
             settings.founding = if may_found { FoundingMode::Auto } else { FoundingMode::Never };
             settings.discovery.clouds = if is_at_site { Vec::new() } else { vec![testing::cloud()] };
-            settings.healing.forget_agents = (loss == Loss::AgentStopped).then_some(LONG / 4);
+            settings.healing.forget_agents_after = (loss == Loss::AgentStopped).then_some(LONG / 4);
         }
 
         self.launch(agents);

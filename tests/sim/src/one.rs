@@ -186,7 +186,7 @@ impl Door for One<'_> {
         let mut readings = Readings {
             database: Known::Absent,
             now,
-            fresh_cluster,
+            fresh_cluster_id: fresh_cluster,
             node: NodeFacts {
                 id,
                 name: machine.name.clone(),
@@ -196,13 +196,13 @@ impl Door for One<'_> {
                 fitness: 2,
             },
             record: Arc::clone(&machine.record),
-            annul: machine.words.annulment(world.now, &machine.record),
+            annul_request: machine.words.annulment(world.now, &machine.record),
             permission,
             host: HostSeen { prepared: true, ..HostSeen::default() },
             peers: Arc::clone(&machine.ears.view),
             shared,
             random_bits: dice,
-            checks,
+            ca_checks: checks,
             members: match &machine.members {
                 Some((at, members)) if recent(at) => Known::Yes(members.clone()),
                 _ => Known::unknown("members", "not asked lately"),

@@ -156,14 +156,14 @@ impl World {
             version: k3s.named.unwrap_or(OLD),
             is_version_configured: k3s.named.is_some(),
             installed: Some(k3s.installed),
-            runs: running.then_some(k3s.runs),
+            running: running.then_some(k3s.runs),
             known_servers: &listed,
             wanted_servers: self.settings[usize::from(number) - 1].servers,
         };
         k3s.beside = None;
         let before = k3s.installed;
         match choose(&here, &seen.record, &seen.peers) {
-            BinaryGoal::Have(release) | BinaryGoal::First(release) => {
+            BinaryGoal::Install(release) | BinaryGoal::First(release) => {
                 k3s.installed = RELEASES[place(&release)]
             }
             BinaryGoal::Prepare(release) if early => k3s.installed = RELEASES[place(&release)],
@@ -179,7 +179,8 @@ impl World {
         heal.restart.is_etcd_leader = leads;
         if is_harmed && k3s.runs == BAD {
             let unhealthy = Some(Unhealthy { cause: "DNS does not run".to_owned(), is_persistent: true });
-            heal.restart.health = MachineHealth { unhealthy, in_turn: true, ..MachineHealth::default() };
+            heal.restart.health =
+                MachineHealth { unhealthy, is_trial_after_turn: true, ..MachineHealth::default() };
         }
         heal.restart.release = ReleaseSeen {
             running: running.then(|| k3s.runs.to_owned()),

@@ -100,9 +100,9 @@ impl Maintenance {
     pub fn load_revision(&mut self) {
         let Some(Files { disk, keeper, .. }) = &mut self.revisions else { return };
         *keeper = RevisionKeeper::new(disk.stored.clone(), disk.applied.clone(), false);
-        keeper.running =
+        keeper.running_values =
             disk.stored.as_ref().map(|stored| stored.in_force().values.clone()).unwrap_or_default();
-        let has = |key| keeper.running.contains_key(key);
+        let has = |key| keeper.running_values.contains_key(key);
         self.settings.wanted = Edits { good: has("good").into(), bad: has("bad") };
     }
 }

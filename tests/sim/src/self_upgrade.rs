@@ -2,7 +2,7 @@
 
 use muster_core::types::{MusterProgress, MusterRelease, MusterStage, Phase};
 use muster_features::muster_upgrade::trial::{MusterTrial, TrialStatus};
-use muster_features::muster_upgrade::{Installed, after_fetching};
+use muster_features::muster_upgrade::{Installed, progress_after_fetch};
 
 use crate::machine::Crash;
 use crate::world::World;
@@ -28,7 +28,7 @@ impl World {
     pub fn fetch_muster(&mut self, number: u8, release: MusterRelease, has_source: bool) {
         let failure = (!has_source).then_some("no server has it");
         self.machine(number).maintenance.program.progress =
-            Some(after_fetching(release, Installed::ByUp, failure));
+            Some(progress_after_fetch(release, Installed::ByUp, failure));
     }
 
     pub fn try_muster(&mut self, number: u8) {

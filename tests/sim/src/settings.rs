@@ -86,7 +86,7 @@ impl World {
         restart.files_changed_at = restart.files_changed_at.max(own.changed_at);
         let check = machine.memory.wants_check(seen.now).then(|| {
             let found = Ok([("dns".to_owned(), true)].into());
-            (Check { began: seen.now, found }, Known::Yes(["dns".to_owned()].into()))
+            (Check { began: seen.now, workloads: found }, Known::Yes(["dns".to_owned()].into()))
         });
         seen.heal.trial = Some(TrialReading {
             kubelet_release: restart.release.running.clone(),

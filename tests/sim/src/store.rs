@@ -104,7 +104,7 @@ impl World {
                 reset: reset(machine.restoring.ballot == Some(ballot.counter)),
                 sealed: machine.restoring.sealed,
                 restorer: machine.restoring.elsewhere.then(|| "another machine".to_owned()),
-                damaged: machine.restoring.damaged.clone(),
+                damaged_backups: machine.restoring.damaged.clone(),
             },
             Kept::Recovering { number, attempt, .. } => RestoreSeen {
                 reset: reset(machine.words.reset == Some((*number, *attempt))),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use muster_core::decide::heal::{Holder, LeaveRequest, NodeSeen, Reach};
+use muster_core::decide::heal::{LeaseHolder, LeaveRequest, NodeSeen, Reach};
 use muster_core::decide::{Drains, K3sSeen, SurveyReading};
 use muster_core::k3s::lease::{LeaseAction, LeaseSeen, LeaseTracker};
 use muster_core::types::{Instant, Known};
@@ -63,8 +63,8 @@ pub struct Healer {
 
 #[derive(Debug, Clone, PartialEq)]
 struct Found {
-    lease: Known<Holder>,
-    turn: Option<Known<Holder>>,
+    lease: Known<LeaseHolder>,
+    turn: Option<Known<LeaseHolder>>,
     nodes: Known<Vec<NodeSeen>>,
     reach: BTreeMap<IpAddr, Reach>,
 }
@@ -265,7 +265,7 @@ impl World {
         number: u8,
         memory: &mut LeaseTracker,
         which: fn(&mut Kube) -> &mut Option<LeaseSeen>,
-    ) -> (Known<Holder>, bool) {
+    ) -> (Known<LeaseHolder>, bool) {
         let (clock, me) = (self.clock(number), self.identity_of(number));
         let Some(cluster) = self.api(number) else {
             memory.record_failed_write();
@@ -299,13 +299,15 @@ impl World {
             }
             if fate > 1 {
                 memory.record_write(clock);
-                return (Known::Yes(Holder { id: me, until: memory.authority_until() }), taken);
+                return (Known::Yes(LeaseHolder { id: me, until: memory.authority_until() }), taken);
             }
             memory.record_failed_write();
             self.coverage.remedy("lease-write-lost");
         }
         let holder = match memory.holder() {
-            Some(holder) => Known::Yes(Holder { id: holder.to_owned(), until: memory.authority_until() }),
+            Some(holder) => {
+                Known::Yes(LeaseHolder { id: holder.to_owned(), until: memory.authority_until() })
+            }
             None => Known::Absent,
         };
         (holder, taken)
@@ -338,7 +340,7 @@ fn is_steady(found: &Found, target: usize) -> bool {
     };
     let nodes = || nodes.iter().filter(|node| !is_replaced(node));
     let well = |node: &NodeSeen| {
-        let is_left = !node.server && node.held.freed;
+        let is_left = !node.server && node.volume_state.is_freed;
         is_left || node.is_ready() && node.order.is_none() && !node.cordoned && !node.deleting
     };
     found.lease.yes().is_some()

@@ -50,7 +50,7 @@ pub async fn fetch_authority(server: &str, key: &AccessKey) -> Result<Authority,
             trust,
             credentials: Credentials::Nothing,
             timeout: TIMEOUT,
-            most_bytes: MAX_FILE_BYTES,
+            max_body_bytes: MAX_FILE_BYTES,
         };
         let response = http.get(&request).await?;
         match response.status {

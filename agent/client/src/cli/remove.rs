@@ -13,7 +13,7 @@ use muster_core::decide::admission::{Admitted, to};
 use muster_core::decide::heal::LeaveRequest;
 use muster_core::gossip::Role;
 use muster_core::ledger::Record;
-use muster_core::order::check::removal::{self, Removal, SilentNode, select_machine};
+use muster_core::order::check::removal::{self, NodeToRemove, Removal, select_machine};
 use muster_core::order::leave::LeaveOrder;
 use muster_core::order::{Receipt, State};
 use muster_core::status::{Status, StatusPeer};
@@ -235,11 +235,11 @@ fn plan(
         .map_err(anyhow::Error::msg)
 }
 
-fn describe_node<'a>(status: &Status, node: &'a NodeInfo, has_volumes: bool) -> SilentNode<'a> {
+fn describe_node<'a>(status: &Status, node: &'a NodeInfo, has_volumes: bool) -> NodeToRemove<'a> {
     let name = &node.name;
     let holds_volumes = has_volumes && !node.is_out_of_service();
     let is_voter = status.k3s.voters.contains_key(name);
-    SilentNode { name, ready: &node.ready, is_voter, holds_volumes }
+    NodeToRemove { name, ready: &node.ready, is_voter, holds_volumes }
 }
 
 #[cfg(test)]

@@ -80,7 +80,7 @@ impl Checker<'_> {
             }
             let network =
                 names::network(text).map_err(|reason| anyhow!("{reason}; use local or a network"))?;
-            match network.unfit_for_sweep() {
+            match network.find_sweep_obstacle() {
                 Some(reason) => bail!(reason),
                 None => Ok(SweepNetwork::Explicit(network)),
             }

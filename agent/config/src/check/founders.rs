@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use anyhow::{Context, bail};
-use muster_core::founding::quorum::{votes_among, votes_for_listed_founders};
+use muster_core::founding::quorum::{majority_of, votes_for_listed_founders};
 
 use super::Checker;
 use crate::check::names;
@@ -20,7 +20,7 @@ const EXAMPLE_LIST: &str = "founders = [\"10.0.0.11\", \"10.0.0.12\", \"10.0.0.1
 
 pub(super) struct Founders {
     /// The votes that are needed to create the cluster.
-    pub(super) votes: usize,
+    pub(super) votes_needed: usize,
     /// The machines that vote, if they are listed.
     pub(super) listed: BTreeSet<IpAddr>,
 }
@@ -36,7 +36,7 @@ impl Checker<'_> {
             n if n > MAX_MACHINES => {
                 bail!("use 1 to {MAX_MACHINES}. For more machines write {EXAMPLE_LIST} instead")
             }
-            n => Ok(votes_among(usize::try_from(n)?)),
+            n => Ok(majority_of(usize::try_from(n)?)),
         });
         let votes = match self.merged.get(Key::Founders) {
             // By default, as many votes as there are servers, and at least a majority of `machines`.
@@ -47,18 +47,18 @@ impl Checker<'_> {
                 n => match (usize::try_from(n), min_votes) {
                     (Ok(n), Some(min_votes)) if n < min_votes => bail!(
                         "too small for machines = {}, which needs {min_votes}. Remove founders: it follows from machines",
-                        self.merged.whole(Key::Machines).unwrap_or_default()
+                        self.merged.whole_number(Key::Machines).unwrap_or_default()
                     ),
                     (n, _) => n.ok().context("too large"),
                 },
             })?,
         };
-        Some(Founders { votes, listed: BTreeSet::new() })
+        Some(Founders { votes_needed: votes, listed: BTreeSet::new() })
     }
 
     /// Validates `founders` where it is a list of addresses.
     fn check_founder_list(&mut self, servers: Option<usize>) -> Option<Founders> {
-        if let Some(machines) = self.merged.whole(Key::Machines) {
+        if let Some(machines) = self.merged.whole_number(Key::Machines) {
             let reason = "the list of founders is enough for a cluster of any size. Remove machines";
             self.refuse(Key::Machines, &machines.to_string(), reason);
         }
@@ -76,7 +76,7 @@ impl Checker<'_> {
                     .to_owned()
             }
             count @ 1..=MAX_LISTED_FOUNDERS => {
-                return Some(Founders { votes: votes_for_listed_founders(count), listed });
+                return Some(Founders { votes_needed: votes_for_listed_founders(count), listed });
             }
             count => format!(
                 "{count} machines are listed, and the limit is {MAX_LISTED_FOUNDERS}. Three are enough for a cluster of any size"

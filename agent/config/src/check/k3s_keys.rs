@@ -93,7 +93,7 @@ const ARGUMENTS: [Argument; 25] = [
 ];
 
 /// The keys of `k3s.server-config` or `k3s.agent-config` that are refused, as written, each with the reason.
-pub fn refused(table: &BTreeMap<String, Value>) -> Vec<(&str, String)> {
+pub fn list_refused_keys(table: &BTreeMap<String, Value>) -> Vec<(&str, String)> {
     let mut earlier_keys = BTreeSet::new();
     let mut found = Vec::new();
     for (name, value) in table {
@@ -179,7 +179,7 @@ mod tests {
 
     fn reason(key: &str, value: Value) -> Option<String> {
         let table = BTreeMap::from([(key.to_owned(), value)]);
-        refused(&table).into_iter().next().map(|(_, reason)| reason)
+        list_refused_keys(&table).into_iter().next().map(|(_, reason)| reason)
     }
 
     #[test]
@@ -248,7 +248,7 @@ mod tests {
     fn a_key_in_two_spellings_is_told_once() {
         let table =
             BTreeMap::from([("kubelet-arg".to_owned(), json!("a")), ("kubelet-arg+".to_owned(), json!("b"))]);
-        let said: Vec<&str> = refused(&table).into_iter().map(|(name, _)| name).collect();
+        let said: Vec<&str> = list_refused_keys(&table).into_iter().map(|(name, _)| name).collect();
         assert_eq!(said, ["kubelet-arg+"]);
     }
 

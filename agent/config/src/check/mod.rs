@@ -99,9 +99,9 @@ fn find_unreplaced_variables(merged: &Merged) -> impl Iterator<Item = ConfigErro
 /// Whether this is a standalone machine: one server, one vote, nobody to look for, and not asked to be an
 /// agent.
 pub(super) fn is_standalone_machine(merged: &Merged) -> bool {
-    merged.whole(Key::Servers) == Some(1)
-        && merged.whole(Key::Founders).is_none_or(|founders| founders == 1)
-        && merged.whole(Key::Machines).is_none_or(|machines| machines == 1)
+    merged.whole_number(Key::Servers) == Some(1)
+        && merged.whole_number(Key::Founders).is_none_or(|founders| founders == 1)
+        && merged.whole_number(Key::Machines).is_none_or(|machines| machines == 1)
         && !has_peer_addresses(merged)
         && !discovery::has_discovery_source(merged)
         && !merged.is_never_server()
@@ -184,7 +184,7 @@ impl<'a> Checker<'a> {
         Some(Settings {
             cluster: cluster?,
             servers: servers?,
-            founders: founders.votes,
+            founders: founders.votes_needed,
             listed_founders: founders.listed,
             role,
             is_balancer,
@@ -291,7 +291,7 @@ impl<'a> Checker<'a> {
         if port == EMBEDDED_REGISTRY_PORT {
             return self.merged.table(Key::K3sServerConfig).contains_key("embedded-registry");
         }
-        K3S_TCP_PORTS.contains(&port) || self.merged.whole(Key::GossipPort) == Some(port.into())
+        K3S_TCP_PORTS.contains(&port) || self.merged.whole_number(Key::GossipPort) == Some(port.into())
     }
 
     fn host(&mut self) -> HostSettings {
@@ -334,9 +334,9 @@ impl<'a> Checker<'a> {
         Healing {
             mode: if is_off { HealingMode::Off } else { HealingMode::Auto },
             grace: Duration::from_secs(self.within(Key::HealingGraceS, 5..=86_400, "seconds")),
-            patience: Duration::from_secs(self.within(Key::HealingPatienceS, 30..=3_600, "seconds")),
+            promotion_timeout: Duration::from_secs(self.within(Key::HealingPatienceS, 30..=3_600, "seconds")),
             drain: Duration::from_secs(self.within(Key::HealingDrainS, 0..=3_600, "seconds")),
-            forget_agents: self
+            forget_agents_after: self
                 .integer(Key::HealingForgetAgentsS, |seconds| {
                     ensure!(
                         seconds == 0 || seconds >= 60,
@@ -478,7 +478,7 @@ impl<'a> Checker<'a> {
             let key = format!("{}.{}", key.name(), displayable_key(name));
             ConfigError::Refused { key, value: "***".into(), place: place.clone(), reason }
         };
-        for (name, reason) in k3s_keys::refused(&table).into_iter().take(MAX_PROBLEMS) {
+        for (name, reason) in k3s_keys::list_refused_keys(&table).into_iter().take(MAX_PROBLEMS) {
             self.problems.push(refused(name, reason));
         }
         for (name, meant) in k3s_keys::find_misspelt_flags(&table) {
@@ -542,7 +542,7 @@ impl<'a> Checker<'a> {
     }
 
     fn integer<T>(&mut self, key: Key, read: impl FnOnce(u64) -> anyhow::Result<T>) -> Option<T> {
-        let number = self.merged.whole(key)?;
+        let number = self.merged.whole_number(key)?;
         read(number).map_err(|reason| self.refuse(key, &number.to_string(), reason)).ok()
     }
 

@@ -80,7 +80,7 @@ impl Checker<'_> {
             };
             arguments.iter().rev().find_map(parse_value)
         };
-        let servers = self.merged.whole(Key::Servers).unwrap_or(1);
+        let servers = self.merged.whole_number(Key::Servers).unwrap_or(1);
         for network in self.pod_networks() {
             let mask_argument =
                 if network.is_ipv4() { "node-cidr-mask-size-ipv4" } else { "node-cidr-mask-size-ipv6" };

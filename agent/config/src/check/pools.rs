@@ -115,7 +115,7 @@ fn list_texts(value: &Value) -> anyhow::Result<Vec<&str>> {
 
 fn check_flag(pool: &str, flag: &str, value: &Value) -> anyhow::Result<()> {
     let single_flag = BTreeMap::from([(flag.to_owned(), value.clone())]);
-    if let Some((_, reason)) = k3s_keys::refused(&single_flag).pop() {
+    if let Some((_, reason)) = k3s_keys::list_refused_keys(&single_flag).pop() {
         bail!(reason);
     }
     if let Some((_, text, reason)) = node_labels::refused(&single_flag).pop() {

@@ -48,7 +48,7 @@ pub struct Applied {
 
 impl Cluster<'_> {
     /// Every value and file that is in force with `revision`: its own, and those of the server's files.
-    pub fn state(&self, revision: &Revision) -> Revision {
+    pub fn effective_state(&self, revision: &Revision) -> Revision {
         let mut values = BTreeMap::new();
         for (name, setting) in self.sources.resolve_for_cluster(revision) {
             values.insert(name, setting.value);
@@ -116,7 +116,7 @@ impl Cluster<'_> {
         description: &Description,
         current: &Revision,
     ) -> anyhow::Result<()> {
-        let in_force = self.state(current).files;
+        let in_force = self.effective_state(current).files;
         let mut changed = Vec::new();
 
         for file in &description.files {
@@ -159,11 +159,11 @@ impl Cluster<'_> {
     fn prune_files(&self, next: &mut Revision, description: &Description, current: &Revision) {
         next.files.retain(|name, _| {
             description.has_file(name)
-                || path_of(description, name).is_ok_and(|path| description.named.contains(&path))
+                || path_of(description, name).is_ok_and(|path| description.referenced_paths.contains(&path))
         });
 
         let mut pruned = current.pruned_files();
-        pruned.extend(self.state(current).files.into_keys());
+        pruned.extend(self.effective_state(current).files.into_keys());
         // Only files that take effect by themselves are pruned. The others do nothing unless a setting names them.
         pruned.retain(|name| {
             FileKind::of(name).is_some_and(|kind| !kind.needs_setting()) && !description.has_file(name)

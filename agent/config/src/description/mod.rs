@@ -53,7 +53,7 @@ pub struct Description {
     pub files: Vec<DescribedFile>,
     values: SettingsByName,
     /// The paths of all files that the settings name, even if the directory does not have them.
-    named: BTreeSet<PathBuf>,
+    referenced_paths: BTreeSet<PathBuf>,
     directory: PathBuf,
     data_dir: PathBuf,
 }
@@ -103,8 +103,14 @@ impl Description {
         ensure!(values.len() <= MAX_SETTINGS, "{} has more than {MAX_SETTINGS} settings", path.display());
 
         let directory = fs::directory_of(path).to_owned();
-        let mut description =
-            Self { settings, files: Vec::new(), values, named: BTreeSet::new(), directory, data_dir };
+        let mut description = Self {
+            settings,
+            files: Vec::new(),
+            values,
+            referenced_paths: BTreeSet::new(),
+            directory,
+            data_dir,
+        };
         for entry in entries {
             description.add_entry(&entry).with_context(|| format!("{FILES_KEY} in {}", path.display()))?;
         }
@@ -241,7 +247,7 @@ impl Description {
         }
 
         for file in named.finish() {
-            self.named.insert(file.path.clone());
+            self.referenced_paths.insert(file.path.clone());
             let source = file.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             let local_path = self.directory.join(&source);
             let is_listed = self.files.iter().any(|listed| listed.path == file.path);

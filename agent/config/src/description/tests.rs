@@ -54,7 +54,7 @@ impl Server {
     fn apply(&self, current: &Revision, description: &Description, mode: Mode) -> (Revision, Vec<String>) {
         let cluster = self.cluster();
         let next = cluster.apply(current, description, mode).unwrap().revision;
-        let (before, after) = (cluster.state(current), cluster.state(&next));
+        let (before, after) = (cluster.effective_state(current), cluster.effective_state(&next));
         let changed = before.differences(&after).into_iter().map(str::to_owned).collect();
         (next, changed)
     }
@@ -114,8 +114,8 @@ proptest! {
             prop_assert_eq!(server.apply(&current, &description, mode).1, Vec::<String>::new());
 
             if prunes {
-                let fresh = Server::created_from(&description).cluster().state(&Revision::default());
-                let mut pruned = server.cluster().state(&current);
+                let fresh = Server::created_from(&description).cluster().effective_state(&Revision::default());
+                let mut pruned = server.cluster().effective_state(&current);
                 // k3s reads no policy that its flags do not name.
                 pruned.files.retain(|name, _| name != POLICY_NAME || fresh.files.contains_key(name));
                 prop_assert_eq!(pruned.differences(&fresh), BTreeSet::new());
@@ -148,7 +148,7 @@ fn an_invited_machine_keeps_the_defaults_of_the_servers_image() {
 
     let invited = Server::created_from(&read(flag, &[]));
     assert_eq!(
-        invited.cluster().state(&pruned).values["k3s.agent-config.kubelet-arg"],
+        invited.cluster().effective_state(&pruned).values["k3s.agent-config.kubelet-arg"],
         json!(["max-pods=9"])
     );
 }

@@ -8,7 +8,7 @@ use muster_core::config::pools::{AGENTS, POOL_LABEL, SERVERS, STARTUP_TAINT, is_
 use serde_json::{Value as Json, json};
 
 use super::{Setting, SettingsByName, find_setting};
-use crate::check::k3s_keys::refused;
+use crate::check::k3s_keys::list_refused_keys;
 use crate::keys::{Key, Scope};
 use crate::{OperatorsFile, SetBy, items, texts};
 
@@ -43,7 +43,7 @@ pub(super) fn add_layers(values: &mut SettingsByName, table: Key, file: Option<&
 
 /// The flags of `config.yaml`, without those that Muster manages. An agent gets no server flags, which would stop it.
 fn read_file(file: &OperatorsFile, table: Key) -> Flags {
-    let managed = BTreeSet::from_iter(refused(&file.keys).into_iter().map(|(flag, _)| flag));
+    let managed = BTreeSet::from_iter(list_refused_keys(&file.keys).into_iter().map(|(flag, _)| flag));
     let names = file.text.lines().map(|line| plain_key(line.split(':').next().unwrap_or_default()));
     let line_numbers: BTreeMap<&str, usize> = names.zip(1..).collect();
     let mut flags = Flags::new();

@@ -46,7 +46,7 @@ pub fn with_key_help(command: clap::Command) -> clap::Command {
 }
 
 /// Every key with its default and text, for a person who reads help or a manual page.
-pub fn all_keys() -> String {
+pub fn describe_all_keys() -> String {
     let mut text =
         String::from("Example:\n  muster config show\n\nEvery setting of muster.toml, with its default:\n");
     for key in Key::ALL {

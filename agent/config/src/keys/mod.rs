@@ -369,7 +369,7 @@ keys! {
         "Whether dead servers are [replaced](recovery.md): `auto`, or `off` to only report them.";
     HealingGraceS "healing.grace-s" Cluster Workers Whole whole(Healing::default().grace.as_secs()),
         "How long a server must be unreachable and not Ready before it is replaced, 5 to 86,400 s. A machine that is known to be gone is replaced at once.";
-    HealingPatienceS "healing.patience-s" Cluster Workers Whole whole(Healing::default().patience.as_secs()),
+    HealingPatienceS "healing.patience-s" Cluster Workers Whole whole(Healing::default().promotion_timeout.as_secs()),
         "How long a promoted machine may take to become a server before another one is tried, 30 to 3,600 s. Keep it below 270: otherwise a machine whose k3s cannot start blocks the next one for five more minutes.";
     HealingDrainS "healing.drain-s" Cluster Workers Whole whole(Healing::default().drain.as_secs()),
         "How long the drain may take before a machine reboots or leaves, up to 3,600 s.";

@@ -101,7 +101,7 @@ impl FolderSeen {
             ca: ca.clone(),
             cluster: owner.cluster.clone(),
             era: owner.era,
-            presumes_loss: self.find_presumed_copy(own).is_some(),
+            presumes_loss: self.find_restore_presuming_our_loss(own).is_some(),
             recovery: owner.recovery,
             survivor: None,
         };
@@ -110,7 +110,7 @@ impl FolderSeen {
     }
 
     /// The restore marker of the folder's owner, if that restore only presumed that our cluster was lost.
-    pub fn find_presumed_copy(&self, own: &Certificate) -> Option<&Restorer> {
+    pub fn find_restore_presuming_our_loss(&self, own: &Certificate) -> Option<&Restorer> {
         let owner = self.roster().filter(|roster| roster.ca.as_ref() == Some(&own.ca_hash))?;
         let later_restores = || self.markers.iter().filter(|marker| marker.sealed && marker.era > own.era);
 

@@ -99,13 +99,13 @@ impl StoreCheck {
     }
 
     /// Whether the store refuses to write or replace the restore marker, the object that lets only one machine restore.
-    pub fn denies_marker(&self) -> bool {
+    pub fn denies_restore_marker(&self) -> bool {
         let is_denied = |ability| matches!(self.0.get(ability), Some(Outcome::Denied(_)));
         [Ability::Write, Ability::WriteConditionally].iter().any(is_denied)
     }
 
     /// A note if the credentials are write-only. That is valid, but the operator must know it before a disaster.
-    pub fn remark(&self, store: &StoreSettings) -> Option<Why> {
+    pub fn find_write_only_note(&self, store: &StoreSettings) -> Option<Why> {
         let stops_restore =
             |missing: &MissingAbility<'_>| matches!(missing.ability, Ability::Read | Ability::List);
         let MissingAbility { ability, advice, .. } = self
@@ -210,11 +210,11 @@ mod tests {
         let mut check = StoreCheck::default();
         check.record(Ability::Delete, Outcome::Denied("403".into()));
         let asking = StoreSettings { restores_automatically: false, ..restoring_store() };
-        assert!(check.remark(&asking).is_none());
+        assert!(check.find_write_only_note(&asking).is_none());
 
         check.record(Ability::List, Outcome::Denied("403".into()));
-        assert!(check.remark(&asking).unwrap().next.ends_with("grant s3:ListBucket"));
-        assert!(check.remark(&restoring_store()).is_none());
+        assert!(check.find_write_only_note(&asking).unwrap().next.ends_with("grant s3:ListBucket"));
+        assert!(check.find_write_only_note(&restoring_store()).is_none());
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use super::k3s_flags::{is_kept_for_life, plain_key, procedures};
+use super::k3s_flags::{is_immutable_flag, plain_key, procedures};
 use crate::founding::Parameters;
 use crate::k3s::step::{Release, check_upgrade};
 
@@ -163,7 +163,7 @@ fn advise(key: &str, new_value: &str, cluster_value: &str, allowed: &[String]) -
         "disable" if disables_service_lb(new_value) == disables_service_lb(cluster_value) => None,
         "secrets-encryption" if cluster_value.is_empty() => None,
         "secrets-encryption" | "datastore" => advise_unchangeable(),
-        flag if is_kept_for_life(flag) => advise_unchangeable(),
+        flag if is_immutable_flag(flag) => advise_unchangeable(),
         flag if procedures().any(|procedure| procedure.name() == flag) => advise_on_procedure(flag, allowed),
         _ => advise_config_set("k3s refuses a new server with another value"),
     }

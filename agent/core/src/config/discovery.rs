@@ -133,7 +133,7 @@ pub fn is_public(ip: IpAddr) -> bool {
 
 impl Cidr {
     /// The number of host addresses in the network; zero for IPv6.
-    pub fn hosts(self) -> u64 {
+    pub fn host_count(self) -> u64 {
         match (self.first(), self.prefix()) {
             (IpAddr::V6(_), _) => 0,
             (IpAddr::V4(_), prefix @ 31..) => 1 << (32 - prefix),
@@ -150,7 +150,7 @@ impl Cidr {
     }
 
     /// Why the network cannot be swept, if it cannot.
-    pub fn unfit_for_sweep(self) -> Option<&'static str> {
+    pub fn find_sweep_obstacle(self) -> Option<&'static str> {
         match self.first() {
             IpAddr::V6(_) => {
                 Some("an IPv6 network has too many addresses: there the sweep asks the link by multicast")
@@ -177,15 +177,15 @@ mod tests {
     fn a_networks_machines_are_counted_and_named() {
         let network = |ip: &str, prefix| Cidr::around(ip.parse().unwrap(), prefix);
         let small = network("10.0.0.77", 29);
-        assert_eq!((small.to_string(), small.hosts()), ("10.0.0.72/29".to_owned(), 6));
+        assert_eq!((small.to_string(), small.host_count()), ("10.0.0.72/29".to_owned(), 6));
         assert_eq!(small.host(0).unwrap().to_string(), "10.0.0.73");
         assert_eq!(small.host(5).unwrap().to_string(), "10.0.0.78");
         assert_eq!(
-            (network("10.0.0.1", 31).hosts(), network("10.0.0.1", 31).host(0).unwrap().to_string()),
+            (network("10.0.0.1", 31).host_count(), network("10.0.0.1", 31).host(0).unwrap().to_string()),
             (2, "10.0.0.0".to_owned())
         );
-        assert_eq!(network("10.0.0.1", 16).hosts(), 65_534);
-        assert_eq!(network("fd00::1", 64).hosts(), 0);
+        assert_eq!(network("10.0.0.1", 16).host_count(), 65_534);
+        assert_eq!(network("fd00::1", 64).host_count(), 0);
         for (ip, prefix, fits) in [
             ("10.0.0.1", 16, true),
             ("10.0.0.1", 15, false),
@@ -194,7 +194,7 @@ mod tests {
             ("fd00::1", 64, false),
             ("10.0.0.1", 31, true),
         ] {
-            assert_eq!(network(ip, prefix).unfit_for_sweep().is_none(), fits, "{ip}/{prefix}");
+            assert_eq!(network(ip, prefix).find_sweep_obstacle().is_none(), fits, "{ip}/{prefix}");
         }
     }
 }

@@ -250,7 +250,7 @@ pub fn procedures() -> impl Iterator<Item = Procedure> {
 }
 
 /// Whether this flag has a cluster-wide Muster setting that can never change.
-pub fn is_kept_for_life(key: &str) -> bool {
+pub fn is_immutable_flag(key: &str) -> bool {
     FLAGS
         .iter()
         .any(|row| matches!(row, (name, FlagOwner::SharedSetting(_), Change::ForLife) if *name == key))

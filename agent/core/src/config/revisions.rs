@@ -206,7 +206,7 @@ impl Revisions {
         after: Revision,
         highest_begun: u64,
     ) -> Option<Self> {
-        if known.is_some_and(Self::is_on_trial) {
+        if known.is_some_and(Self::is_trying_new_settings) {
             return None;
         }
 
@@ -241,17 +241,18 @@ impl Revisions {
 
     /// The copy that takes the last change back. `None` if no earlier settings are kept.
     pub fn undo(&self, by: &str, highest_begun: u64, lines: Vec<String>, at_unix: i64) -> Option<Self> {
-        if self.is_on_trial() {
+        if self.is_trying_new_settings() {
             let failure = Failure { machine: by.to_owned(), cause: "muster config undo".to_owned() };
             return Some(self.clone().end(Err(failure)));
         }
 
-        let proposal = Self::propose(Some(self), &self.ca, by, self.previous()?.clone(), highest_begun)?;
+        let proposal =
+            Self::propose(Some(self), &self.ca, by, self.next_undo_target()?.clone(), highest_begun)?;
         Some(Self { is_undo: true, ..proposal }.begin(lines, at_unix))
     }
 
     /// Whether new settings are being rolled out. An undo has no new ones, so another change may overtake it.
-    pub fn is_on_trial(&self) -> bool {
+    pub fn is_trying_new_settings(&self) -> bool {
         self.stamp.stage == Stage::Rolling && !self.is_undo
     }
 
@@ -281,7 +282,7 @@ impl Revisions {
     }
 
     /// The settings that an undo brings back.
-    pub fn previous(&self) -> Option<&Revision> {
+    pub fn next_undo_target(&self) -> Option<&Revision> {
         self.list_undo_targets().pop()
     }
 
@@ -438,7 +439,7 @@ mod tests {
         assert!(rolling.end(Ok(())).stamp < failed.stamp);
         assert_eq!((failed.stamp.number, failed.failure()), (3, Some(&failure)));
         for revisions in [two, refused, failed] {
-            assert_eq!((revisions.in_force().number, revisions.previous().unwrap().number), (2, 1));
+            assert_eq!((revisions.in_force().number, revisions.next_undo_target().unwrap().number), (2, 1));
         }
     }
 
@@ -472,7 +473,7 @@ mod tests {
         let files =
             |servers: u8| Imported { values: [("servers".to_owned(), servers.into())].into(), at_unix: 0 };
         let created = Revisions::of_new_cluster(&certificate(1).ca_hash, "a", files(3));
-        assert!(created.previous().is_none());
+        assert!(created.next_undo_target().is_none());
 
         let changed = set_servers(Some(&created), 7);
         let refreshed = changed.clone().import(files(5));

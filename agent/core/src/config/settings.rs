@@ -228,11 +228,11 @@ pub struct Healing {
     /// How long a server must look dead to every source of evidence before it is replaced.
     pub grace: Duration,
     /// How long a promoted machine may take to become a server before another one is tried.
-    pub patience: Duration,
+    pub promotion_timeout: Duration,
     /// How long the drain of a machine that changes its role may take.
     pub drain: Duration,
     /// After how much silence the Node of an agent without volumes is deleted.
-    pub forget_agents: Option<Duration>,
+    pub forget_agents_after: Option<Duration>,
     /// Whether this machine leaves the cluster when its cloud announces its termination.
     pub leaves_on_notice: bool,
     /// Whether a machine must show that it runs a pod.
@@ -272,9 +272,9 @@ impl Default for Healing {
         Self {
             mode: HealingMode::Auto,
             grace: Duration::from_secs(300),
-            patience: Duration::from_secs(240),
+            promotion_timeout: Duration::from_secs(240),
             drain: Duration::from_secs(60),
-            forget_agents: None,
+            forget_agents_after: None,
             leaves_on_notice: true,
             tests_pods: true,
             spreading: Spreading::Auto,
@@ -433,7 +433,7 @@ impl Settings {
 
     /// Whether these settings name a host as part of this group: as a seed or founder, as this machine, or as
     /// an API address.
-    pub fn names_host(&self, host: &str) -> bool {
+    pub fn lists_host(&self, host: &str) -> bool {
         let ip: Option<IpAddr> = host.parse().ok();
         let is_seed = |seed: &Seed| match seed {
             Seed::Address(address) => ip == Some(address.ip()),

@@ -55,7 +55,7 @@ pub struct DatabaseSeen {
     /// UID under the same CA.
     pub cluster: Option<String>,
     /// Whether its Secrets are encrypted. `None` while it has none.
-    pub encrypts: Option<bool>,
+    pub encrypts_secrets: Option<bool>,
     pub founder: Option<Founder>,
     /// Time of the last recorded backup by the database's own tools, in seconds since 1970.
     pub backed_up_unix: Option<i64>,
@@ -67,5 +67,5 @@ pub struct DatabaseSeen {
     /// The value to which Muster last raised kine's revision after a restore; 0 if it never did.
     pub raised_revision: i64,
     /// Whether the database was restored to a state before the one that this machine's k3s has seen.
-    pub restored: bool,
+    pub was_restored: bool,
 }

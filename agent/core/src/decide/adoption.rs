@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::admission::{self, Operation};
 use super::founding::trust;
-use super::join::server::stable_server;
+use super::join::server::choose_configured_server;
 use super::observed::Observed;
 use super::plan::{Act, FAST_TICK, K3sWanted, Plan, STEADY_TICK, WAITING_TICK, acts, commits, waits};
 use super::ready::explain_k3s_start;
@@ -63,7 +63,7 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
             Plan { acts: vec![Act::Start { role }], ..commit_step(case, adoption, Resuming) }
         }
         Reverting(_) => continue_step(case, adoption, Some(update_files(case))),
-        Resuming if case.runs() => {
+        Resuming if case.is_k3s_running() => {
             // If sqlite's file is gone, k3s has finished the migration to etcd after all.
             let sqlite = adoption.sqlite && !seen.heal.adoption.sqlite.is_absent();
             commit_step(case, &Adoption { sqlite, ..adoption.clone() }, Watching)
@@ -90,7 +90,7 @@ fn begin_adoption(seen: &Observed, settings: &Settings) -> Option<Plan> {
             founder_name: seen.node.name.clone(),
             founder_address: seen.node.address,
             first_servers: vec![seen.node.id.clone()],
-            parameters_hash: seen.shared.hash.clone(),
+            parameters_hash: seen.shared_parameters.hash.clone(),
         }),
         None => {
             let next = "open the gossip port for UDP between this machine and the one that invited it";
@@ -133,7 +133,7 @@ fn save_newer_order(case: &Case<'_>, adoption: &Adoption) -> Option<Plan> {
         return None;
     }
     let next = with_adoption(seen, Adoption { order, failed: None, ..adoption.clone() });
-    Some(commits(Phase::Serving, member::serving(case.settings, case.role), next))
+    Some(commits(Phase::Serving, member::explain_serving(case.settings, case.role), next))
 }
 
 /// Reports on a k3s that Muster only watches, and begins the take-over once it is ordered and nothing holds it back.
@@ -161,8 +161,8 @@ fn plan_watching(case: &Case<'_>, adoption: &Adoption) -> Plan {
         plan.why.extend(failure);
         return plan;
     }
-    let mut plan = acts(Phase::Serving, member::serving(settings, role), file_acts, STEADY_TICK);
-    let new_voters = heal::voters_changed(seen);
+    let mut plan = acts(Phase::Serving, member::explain_serving(settings, role), file_acts, STEADY_TICK);
+    let new_voters = heal::find_changed_voters(seen);
     if !seen.record.served || new_voters.is_some() {
         let voters = new_voters.unwrap_or_else(|| seen.record.voters.clone());
         plan.commit = Some(Box::new(Record { served: true, voters, ..Record::clone(&seen.record) }));
@@ -180,8 +180,8 @@ fn plan_watching(case: &Case<'_>, adoption: &Adoption) -> Plan {
         ),
         _ => {
             let blocker = explain_wait(seen, role)
-                .or_else(|| change::waits_for_turn(seen, role, case.certificate))
-                .or_else(|| admission::waits(seen, Operation::TakeOver));
+                .or_else(|| change::find_turn_hold(seen, role, case.certificate))
+                .or_else(|| admission::find_admission_hold(seen, Operation::TakeOver));
             let Some(blocker) = blocker else {
                 return commit_step(case, adoption, Switching(Switch::Service));
             };
@@ -226,7 +226,7 @@ fn missing_server(seen: &Observed) -> Option<&str> {
 }
 
 fn explain_not_ready(case: &Case<'_>) -> Why {
-    if case.runs() {
+    if case.is_k3s_running() {
         return explain_k3s_start(case.seen, case.role);
     }
     if case.is_server() && case.seen.heal.adoption.wal.is_absent() {
@@ -266,7 +266,7 @@ fn plan_trial(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
     let is_half_migrated = wal.yes().is_some() && sqlite.yes().is_some();
     let give_up = |cause: &str| commit_failure(case, adoption, Stopping(switch), cause);
     match (switch, obstacle) {
-        (Switch::Datastore, _) if is_migrated && case.runs() => {
+        (Switch::Datastore, _) if is_migrated && case.is_k3s_running() => {
             return commit_step(case, &Adoption { sqlite: false, ..adoption.clone() }, Watching);
         }
         (Switch::Datastore, _) if is_half_migrated && is_stopped => {
@@ -295,7 +295,7 @@ fn plan_trial(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
 /// The act that gives k3s's files the content that the ledger's current step needs.
 fn update_files(case: &Case<'_>) -> Act {
     let Case { seen, certificate, role, .. } = *case;
-    let (server, ca) = (stable_server(seen, certificate), certificate.ca_hash.clone());
+    let (server, ca) = (choose_configured_server(seen, certificate), certificate.ca_hash.clone());
     Act::Adopt { wanted: K3sWanted::InCluster { role, server, ca } }
 }
 

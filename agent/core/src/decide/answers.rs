@@ -64,7 +64,7 @@ impl Core for Observed {
     }
 
     fn running_for(&self) -> Duration {
-        self.age(self.watch.started)
+        self.age(self.watch.muster_started_at)
     }
 
     fn zone<'a>(&'a self, settings: &'a Settings) -> &'a str {
@@ -83,7 +83,7 @@ impl Core for Observed {
     }
 
     fn parameters(&self) -> &HashedParameters {
-        &self.shared
+        &self.shared_parameters
     }
 
     fn datastore(&self) -> Datastore {
@@ -98,8 +98,8 @@ impl Core for Observed {
         Observed::is_voter(self, id)
     }
 
-    fn is_current(&self, claim: &Claim) -> bool {
-        Observed::is_current(self, claim)
+    fn knows_current_recovery(&self, claim: &Claim) -> bool {
+        Observed::knows_current_recovery(self, claim)
     }
 
     fn silent_for(&self, claim: &Claim) -> Duration {
@@ -123,11 +123,11 @@ impl Core for Observed {
     }
 
     fn waits(&self, operation: Operation) -> Option<Cow<'static, str>> {
-        admission::waits(self, operation)
+        admission::find_admission_hold(self, operation)
     }
 
     fn waits_to_ask(&self, operation: Operation) -> Option<Cow<'static, str>> {
-        admission::waits_to_ask(self, operation)
+        admission::find_wait_before_turn_request(self, operation)
     }
 
     fn admit_revision(&self, overrides_pause: bool) -> Result<Admitted<to::ChangeSettings>, Refusal> {

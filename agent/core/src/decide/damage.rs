@@ -14,7 +14,7 @@ use super::heal::quorum::{has_member, majority, voters};
 use super::heal::quorum_lost;
 use super::observed::Observed;
 use super::pause;
-use super::plan::{Act, FAST_TICK, Plan, RepairCause, WAITING_TICK, acts, ask_members, discards};
+use super::plan::{Act, FAST_TICK, Plan, RepairCause, WAITING_TICK, acts, ask_members, plan_discard_data};
 use super::rules::{Case, RuleResult};
 use crate::backup::made_at;
 use crate::config::Settings;
@@ -49,7 +49,7 @@ fn phase(seen: &Observed) -> Phase {
 /// Moves aside the files that k3s or Muster can make or fetch again. The next plan starts k3s.
 pub(super) fn replaces_files(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, role, .. } = *case;
-    if seen.k3s.damage.is_ending_pods {
+    if seen.k3s.damage.is_stopping_pods {
         let detail = "files of containerd or the kubelet are damaged, and the pods must end before they move";
         let next = "each pod gets its grace period. Then Muster moves the files aside, and starts k3s";
         return RuleResult::plan(acts(
@@ -87,7 +87,7 @@ pub(super) fn replaces_files(case: &Case<'_>) -> Option<RuleResult> {
 }
 
 /// Reports a file that the check could not read, because it may be why k3s is not Ready.
-pub(super) fn reports_unread(case: &Case<'_>) -> Option<RuleResult> {
+pub(super) fn reports_unreadable_file(case: &Case<'_>) -> Option<RuleResult> {
     if case.seen.is_ready(case.role) {
         return None;
     }
@@ -139,7 +139,7 @@ pub(super) fn describe_etcd_damage(seen: &Observed) -> Option<String> {
 
 /// The end of etcd's log, unless it may have lost entries.
 pub fn intact_log_end(seen: &Observed) -> Option<LogEnd> {
-    let is_cut = seen.k3s.damage.is_log_in_doubt || seen.k3s.has_fault(Rule::K3sEtcdLogBehind);
+    let is_cut = seen.k3s.damage.is_log_unverified || seen.k3s.has_fault(Rule::K3sEtcdLogBehind);
     if is_cut { None } else { seen.heal.own.log }
 }
 
@@ -153,7 +153,7 @@ pub(super) fn rejoins(case: &Case<'_>) -> Option<RuleResult> {
             return RuleResult::plan(add_repair_step(
                 case,
                 RepairCause::DamagedEtcd,
-                discards(&seen.record, Rule::DataDamaged, detail, next),
+                plan_discard_data(&seen.record, Rule::DataDamaged, detail, next),
             ));
         }
         Err(next) => next,
@@ -178,9 +178,9 @@ pub(super) fn fails_to_serve(seen: &Observed, settings: &Settings) -> bool {
 }
 
 /// Whether k3s is down for a reason that a replacement of this server must not cut short.
-pub fn is_excused(seen: &Observed) -> bool {
-    // `loaded_at` is when a starting k3s last made progress with loading a large etcd.
-    let is_loading = seen.watch.loaded_at.is_some_and(|at| seen.age(at) < HANG_TIMEOUT);
+pub fn is_downtime_excused(seen: &Observed) -> bool {
+    // `etcd_load_progressed_at` is when a starting k3s last made progress with loading a large etcd.
+    let is_loading = seen.watch.etcd_load_progressed_at.is_some_and(|at| seen.age(at) < HANG_TIMEOUT);
     seen.k3s.stopped_by_hand || is_on_trial(seen) || is_loading
 }
 
@@ -245,8 +245,9 @@ pub(super) fn find_need_for_data(case: &Case<'_>) -> Known<Why> {
         ));
     }
     // A server can serve without `Phase::Serving`, if it suspects a split cluster or has other keys for Secrets.
-    let is_healthy =
-        |claim: &&Claim| claim.serves() && claim.phase == Phase::Serving && seen.is_current(claim);
+    let is_healthy = |claim: &&Claim| {
+        claim.serves() && claim.phase == Phase::Serving && seen.knows_current_recovery(claim)
+    };
     if let Some(other) = others().find(|claim| !is_healthy(claim)) {
         return needed(format!("one server at a time: waits until {} serves", other.name));
     }
@@ -300,7 +301,7 @@ fn newest_backup(seen: &Observed) -> Option<String> {
 }
 
 /// Reports signs of a failing disk. They keep this machine from being chosen as a server.
-pub(super) fn failing_disk(seen: &Observed) -> Option<Why> {
+pub(super) fn warn_of_failing_disk(seen: &Observed) -> Option<Why> {
     let damage = &seen.k3s.damage;
     let sign = match damage.times_damaged {
         _ if damage.is_read_only => "the file system of k3s's data is read-only".to_owned(),

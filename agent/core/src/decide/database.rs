@@ -10,7 +10,7 @@ use ring::digest::{SHA256, digest};
 
 use super::heal::VACANCY_DELAY;
 use super::observed::Observed;
-use super::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, commits, configure, discards, waits};
+use super::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, commits, configure, plan_discard_data, waits};
 use super::rules::{Case, RuleResult};
 use crate::config::{HealingMode, Settings};
 use crate::database::{DatabaseSeen, Fault, Keys};
@@ -49,9 +49,9 @@ pub enum Blocker {
     /// The database does not belong to this cluster, or k3s could not use it.
     Wrong(Why),
     /// No machine has the right to create the cluster yet.
-    Free,
+    NoFounder,
     /// Another machine is creating the cluster.
-    Taken(Why),
+    OtherFounder(Why),
     /// The database was restored to an earlier state, so k3s must restart.
     Restored(Why),
 }
@@ -80,8 +80,10 @@ pub fn find_start_blocker(seen: &Observed) -> Option<Blocker> {
     match (database.keys, &database.founder) {
         (Keys::Saved, _) => None,
         (_, Some(founder)) if founder.node == seen.node.id.as_str() => None,
-        (_, None) => Some(Blocker::Free),
-        (_, Some(founder)) => Some(Blocker::Taken(explain_other_founder(seen, &founder.node, &founder.name))),
+        (_, None) => Some(Blocker::NoFounder),
+        (_, Some(founder)) => {
+            Some(Blocker::OtherFounder(explain_other_founder(seen, &founder.node, &founder.name)))
+        }
     }
 }
 
@@ -91,7 +93,7 @@ pub(super) fn find_member_blocker(database: &DatabaseSeen, cluster: &ClusterId) 
 
     match (&database.cluster, permission_fault) {
         // Ignore which token encrypts the keys: it may have been changed while the cluster served.
-        (Some(uid), _) if cluster_of(uid) == *cluster => database.restored.then(restored_blocker),
+        (Some(uid), _) if cluster_of(uid) == *cluster => database.was_restored.then(restored_blocker),
         // The cluster may only seem missing, because a database user without read permission finds nothing.
         (None, Some(fault)) => Some(Blocker::Silent(explain_fault(fault))),
         (found, _) => Some(Blocker::Wrong(explain_wrong_database(found.as_deref()))),
@@ -177,7 +179,7 @@ pub(super) fn find_warning(seen: &Observed) -> Option<Why> {
 }
 
 /// Acquires the right to create the cluster in the database, or waits for it. `None` once k3s may start.
-pub(super) fn before_founding(seen: &Observed) -> Option<Plan> {
+pub(super) fn acquire_founding_right(seen: &Observed) -> Option<Plan> {
     let ask_for_right = |replaced_founder: Option<String>| {
         let detail = "this machine asks the database whether it may create the cluster there";
         let why =
@@ -185,8 +187,8 @@ pub(super) fn before_founding(seen: &Observed) -> Option<Plan> {
         acts(Phase::Founding, why, vec![Act::HoldDatabase { instead: replaced_founder }], FAST_TICK)
     };
     Some(match find_start_blocker(seen)? {
-        Blocker::Free => ask_for_right(None),
-        Blocker::Taken(why) => match find_gone_founder(seen) {
+        Blocker::NoFounder => ask_for_right(None),
+        Blocker::OtherFounder(why) => match find_gone_founder(seen) {
             Some(founder) => ask_for_right(Some(founder.to_owned())),
             None => waits(Phase::Founding, why, WAITING_TICK),
         },
@@ -243,7 +245,7 @@ pub(super) fn plan_blocked_server(seen: &Observed) -> Option<Plan> {
             let step = if seen.is_stopped(Role::Server) { Act::RaiseDatabase } else { Act::Halt };
             Some(acts(Phase::Degraded, why, vec![step], FAST_TICK))
         }
-        Blocker::Free | Blocker::Taken(_) => None,
+        Blocker::NoFounder | Blocker::OtherFounder(_) => None,
     }
 }
 
@@ -276,7 +278,7 @@ pub(super) fn find_reserved_place(
     }
     let has_returned = |name: &str| seen.live().any(|claim| claim.name == name);
     let mut silent_servers: Vec<&str> = seen
-        .of_cluster(certificate)
+        .claims_in_cluster(certificate)
         .filter(|(claim, live)| !live && claim.role == Role::Server)
         .map(|(claim, _)| claim)
         .filter(|claim| claim.asks() != Some(Ask::Leaving) && !has_returned(&claim.name))
@@ -299,7 +301,7 @@ pub(super) fn find_reserved_place(
 /// Turns a server into an agent if it was removed while enough others serve, because another machine has taken
 /// its place. Otherwise its k3s would label its Node again at its next start, and there would again be one
 /// server too many.
-pub(super) fn was_replaced(case: &Case<'_>) -> Option<RuleResult> {
+pub(super) fn demote_if_replaced(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, certificate, .. } = *case;
     if !case.is_server() || seen.datastore() != Datastore::Database {
         return None;
@@ -314,11 +316,15 @@ pub(super) fn was_replaced(case: &Case<'_>) -> Option<RuleResult> {
         return None;
     }
     let reason = format!("this server was removed, and there are {} servers without it", others.len());
-    RuleResult::plan(discards(&seen.record, Rule::ServersFull, reason, "joins as an agent"))
+    RuleResult::plan(plan_discard_data(&seen.record, Rule::ServersFull, reason, "joins as an agent"))
 }
 
 /// A joining server starts even if no other one serves, because the database has all that k3s needs.
-pub(super) fn starts_alone(seen: &Observed, certificate: &Certificate, running: bool) -> Option<Plan> {
+pub(super) fn plan_start_from_database(
+    seen: &Observed,
+    certificate: &Certificate,
+    running: bool,
+) -> Option<Plan> {
     let is_database_ready = seen.database.yes().is_some_and(is_saved) && find_start_blocker(seen).is_none();
     if !is_database_ready || running {
         return None;
@@ -349,7 +355,7 @@ pub(super) fn is_same_cluster(
 
 /// Explains a joining machine's wait while no server serves. Any server will do, even a new one, because the
 /// database has the whole cluster.
-pub(super) fn nobody_serves(seen: &Observed) -> Option<Why> {
+pub(super) fn explain_no_serving_server(seen: &Observed) -> Option<Why> {
     if seen.datastore() == Datastore::Etcd {
         return None;
     }
@@ -361,7 +367,7 @@ pub(super) fn nobody_serves(seen: &Observed) -> Option<Why> {
 /// The first reason to show while the database keeps k3s from serving.
 pub(super) fn find_blocker(seen: &Observed) -> Option<Why> {
     match find_start_blocker(seen)? {
-        Blocker::Silent(why) | Blocker::Wrong(why) | Blocker::Taken(why) | Blocker::Restored(why)
+        Blocker::Silent(why) | Blocker::Wrong(why) | Blocker::OtherFounder(why) | Blocker::Restored(why)
             if seen.k3s.api != Known::Yes(true) =>
         {
             Some(why)

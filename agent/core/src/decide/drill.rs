@@ -14,9 +14,10 @@ pub(super) fn is_off(case: &Case<'_>) -> Option<RuleResult> {
         DrillTarget::Quorum => true,
         DrillTarget::Address => return None,
     };
-    let detail = format!("k3s is stopped here for a drill, for {} s more", hold.left(seen.now).as_secs() + 1);
+    let detail =
+        format!("k3s is stopped here for a drill, for {} s more", hold.time_left(seen.now).as_secs() + 1);
     let why = Why::new(Rule::Drilling, detail, "it then starts by itself");
-    let steps = case.runs().then_some(Act::StopForDrill { costs_quorum });
+    let steps = case.is_k3s_running().then_some(Act::StopForDrill { costs_quorum });
     RuleResult::plan(acts(Phase::Degraded, why, steps, FAST_TICK))
 }
 

@@ -24,10 +24,10 @@ pub struct GroupSeen {
     pub id: Option<Box<str>>,
     pub in_warm_pool: bool,
     /// Whether Muster's launch hook keeps this machine out of service.
-    pub awaits_arrival: bool,
+    pub is_held_by_launch_hook: bool,
     /// Whether Muster's termination hook keeps this machine running. The cloud's API has then confirmed the
     /// termination notice.
-    pub hook_holds: bool,
+    pub is_held_by_termination_hook: bool,
     /// The time until the hook expires. Set only if its heartbeats fail, and it is about to expire.
     pub hook_expires_in: Option<Duration>,
     /// How long this machine runs on after a termination notice, if the cloud promises a period.
@@ -221,13 +221,13 @@ pub struct Watch {
     /// This node does not propose to create the cluster before this time.
     pub retry_at: Instant,
     /// When Muster started.
-    pub started: Instant,
+    pub muster_started_at: Instant,
     /// Since when k3s has continuously reported that its etcd member was removed.
     pub removal_reported_since: Option<Instant>,
     /// Since when the local server has run with an etcd log but without a known vote.
     pub voteless_since: Option<Instant>,
     /// Whether this machine's etcd voted when that was last known.
-    pub voted: bool,
+    pub was_etcd_voter: bool,
     /// How long this machine has tried to become a server of a serving cluster. Time spent waiting for others
     /// is not counted.
     pub trying_for: Duration,
@@ -240,7 +240,7 @@ pub struct Watch {
     /// Since when this server's k3s has tried in vain to serve, while another server serves.
     pub not_serving_since: Option<Instant>,
     /// When a start of k3s last made progress with a large etcd.
-    pub loaded_at: Option<Instant>,
+    pub etcd_load_progressed_at: Option<Instant>,
     /// How often this machine has moved k3s's data aside since it was last Ready.
     pub failed_joins: u32,
     /// When it last moved its data aside.
@@ -337,7 +337,7 @@ pub struct Learner {
 impl Learner {
     /// Whether the learner may be promoted before k3s's own timer does it. It must have started cleanly, because a
     /// voter that fails costs a small cluster its quorum.
-    pub fn has_started(self) -> bool {
+    pub fn has_started_cleanly(self) -> bool {
         self.runtime_is_up && !self.has_crashed
     }
 }

@@ -51,7 +51,7 @@ fn merge_work(seen: &Observed, work: Work<FeatureStep>, plan: &mut Plan) -> Vec<
         plan.wake = plan.wake.min(WAITING_TICK);
     }
     // A parked machine does not write its ledger.
-    if let Some(saved) = work.saves
+    if let Some(saved) = work.ledger_change
         && plan.phase != Phase::Parked
     {
         saved.write_to(plan.commit.get_or_insert_with(|| Box::new(Record::clone(&seen.record))));
@@ -60,13 +60,13 @@ fn merge_work(seen: &Observed, work: Work<FeatureStep>, plan: &mut Plan) -> Vec<
 }
 
 /// The features' actions that wait for this machine's turn.
-pub(super) fn list_due(seen: &Observed, role: Role) -> impl Iterator<Item = Due<Act>> {
+pub(super) fn list_due_actions(seen: &Observed, role: Role) -> impl Iterator<Item = Due<Act>> {
     let due = seen.features.iter().filter_map(move |feature| feature.find_due(seen.view(), role));
     due.map(|due| due.map_act(Act::Feature))
 }
 
 /// The features' cluster-wide operations, such as a rolling reboot, for admission's queue.
-pub(super) fn list_planned(seen: &Observed) -> Vec<Known<QueueEntry>> {
+pub(super) fn list_planned_operations(seen: &Observed) -> Vec<Known<QueueEntry>> {
     if !seen.record.is_member_server() {
         return Vec::new();
     }
@@ -81,7 +81,7 @@ pub(super) fn find_hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
 }
 
 /// The plan to wait, if a feature stops this machine at this point of its way into or out of the cluster.
-pub(super) fn hold(seen: &Observed, checkpoint: Checkpoint) -> Option<Plan> {
+pub(super) fn find_wait_at_checkpoint(seen: &Observed, checkpoint: Checkpoint) -> Option<Plan> {
     let hold = seen.features.iter().find_map(|feature| feature.hold(seen.view(), checkpoint))?;
     let mut plan = waits(hold.phase, hold.why, hold.wake);
     plan.why.extend(hold.note);
@@ -95,7 +95,7 @@ pub(super) fn object_to_termination(seen: &Observed, consequence: &str) -> Optio
 }
 
 /// Whether a feature has saved every write of the cluster elsewhere, so that even the last server may go.
-pub(super) fn have_stored_cluster(seen: &Observed) -> bool {
+pub(super) fn is_cluster_stored_elsewhere(seen: &Observed) -> bool {
     seen.features.iter().any(|feature| feature.has_stored_cluster(seen.view()))
 }
 

@@ -25,7 +25,7 @@ const ADVICE_WAIT: &str = "Muster writes it and starts k3s when this machine's r
 
 pub fn may_start(role: K3sRole, facts: &GateFacts, data_dir: &Path) -> Result<(), Why> {
     check_adoption(facts)?;
-    let is_member = facts.ledger.yes().is_some_and(|ledger| ledger.member);
+    let is_member = facts.ledger.yes().is_some_and(|ledger| ledger.is_member);
     let has_data = !facts.disk.ca.is_absent() || !facts.disk.kubelet_certificate.is_absent();
     // If the data's disk is not mounted, k3s would start on the empty mount point.
     if let Some(mount) = facts.missing_mount.as_ref().filter(|mount| mount.hides_data(is_member, has_data)) {
@@ -106,7 +106,7 @@ fn refuse(rule: Rule, detail: impl Into<Cow<'static, str>>, next: &'static str) 
 }
 
 /// Why the last start was refused. The gate is asked again for that, and if it now agrees, the reason is generic.
-pub fn last_refusal(current_answer: Result<(), Why>) -> Why {
+pub fn explain_last_refusal(current_answer: Result<(), Why>) -> Why {
     let (detail, next) = ("the gate refused the last start", "started again by itself; journalctl -u k3s");
     current_answer.err().unwrap_or_else(|| Why::new(Rule::GateRefused, detail, next))
 }
@@ -130,7 +130,7 @@ fn check_config(config: &ConfigFile, data_dir: &Path) -> Result<(), Why> {
             "remove cluster-reset from it; after a lost quorum: muster recover",
         );
     }
-    if let Some(argument) = &config.argument {
+    if let Some(argument) = &config.cluster_deciding_argument {
         let detail = format!("config.yaml has the argument {argument}");
         return refuse(Rule::GateArgument, detail, ADVICE_WAIT);
     }
@@ -215,7 +215,7 @@ fn check_etcd_server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombston
     if ledger.role == Some(K3sRole::Agent) {
         return refuse(Rule::GateOtherRole, "the ledger says that this node is an agent", ADVICE_WAIT);
     }
-    if ledger.annulled {
+    if ledger.is_annulled {
         let detail = "the certificate of this cluster was annulled";
         return refuse(
             Rule::GateAnnulled,
@@ -223,13 +223,13 @@ fn check_etcd_server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombston
             "Muster moves the data aside and takes part in creating the next cluster",
         );
     }
-    if ledger.certificate.is_some() && ledger.role.is_none() {
+    if ledger.ca_hash.is_some() && ledger.role.is_none() {
         // A copied disk under an identity of its own, or data that is being moved aside: the certificate
         // alone permits nothing.
         let detail = "the ledger records no role in the cluster";
         return refuse(Rule::GateNoWord, detail, ADVICE_WAIT);
     }
-    match &ledger.certificate {
+    match &ledger.ca_hash {
         Some(ca) if wal => check_member_data(ca, ledger, facts),
         Some(ca) => check_join(ca, config, facts),
         None if wal && ledger.may_run_provisional => Ok(()),
@@ -270,7 +270,7 @@ fn check_database_server(config: &ConfigFile, facts: &GateFacts) -> Result<(), W
             ADVICE_WAIT,
         );
     }
-    match (&ledger.certificate, &facts.disk.ca) {
+    match (&ledger.ca_hash, &facts.disk.ca) {
         (Some(ca), Known::Yes(found)) if found != ca => refuse_other_cluster(ca, found)?,
         (None, _) if !ledger.may_run_provisional => return refuse_undecided(),
         _ => {}
@@ -307,7 +307,7 @@ fn check_member_data(ca: &CaHash, ledger: &GateLedger, facts: &GateFacts) -> Res
         Known::Yes(found) => refuse_other_cluster(ca, found),
         // k3s writes the CA again from its own datastore. Before this node was ever seen as a member, the
         // data may be a provisional cluster's.
-        Known::Absent | Known::Unknown(_) if ledger.member => Ok(()),
+        Known::Absent | Known::Unknown(_) if ledger.is_member => Ok(()),
         Known::Absent => {
             let detail = "there is k3s data without a CA, and this node was never seen as a member";
             refuse(Rule::GateDataOfUnknownCluster, detail, "Muster moves the data aside and joins")
@@ -417,8 +417,8 @@ fn check_agent(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
         let detail = "the ledger records no role in the cluster";
         return refuse(Rule::GateNoWord, detail, ADVICE_WAIT);
     }
-    match &ledger.certificate {
-        Some(_) if ledger.annulled => refuse(
+    match &ledger.ca_hash {
+        Some(_) if ledger.is_annulled => refuse(
             Rule::GateAnnulled,
             "the certificate of this cluster was annulled",
             "Muster takes part in creating the next cluster",

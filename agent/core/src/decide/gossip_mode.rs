@@ -49,7 +49,7 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
         has_no_role && seen.record.certificate.is_none() && !settings.may_found(seen.node.address);
     if awaits_founders && !settings.listed_founders.is_empty() {
         let hears_founder = || live().any(|claim| settings.gives_vote(claim.address));
-        let may_founders_still_boot = seen.age(seen.watch.started) < FOUNDER_BOOT_TIMEOUT;
+        let may_founders_still_boot = seen.age(seen.watch.muster_started_at) < FOUNDER_BOOT_TIMEOUT;
         if may_founders_still_boot || (gossips_now && hears_founder()) {
             return false;
         }
@@ -181,9 +181,9 @@ mod tests {
         let settings = settings(&[("MUSTER_FOUNDERS", "10.0.0.2,10.0.0.3")]);
         let mut seen = alone(&settings);
         (view(&mut seen).is_polling, view(&mut seen).are_polls_unanswered) = (true, true);
-        seen.watch.started = seen.now;
+        seen.watch.muster_started_at = seen.now;
         assert!(!should_gossip(&seen, &settings), "they may boot still");
-        seen.now = seen.watch.started + FOUNDER_BOOT_TIMEOUT;
+        seen.now = seen.watch.muster_started_at + FOUNDER_BOOT_TIMEOUT;
         assert!(should_gossip(&seen, &settings), "nobody answered");
         view(&mut seen).is_polling = false;
         hears(&mut seen, claim(4, &settings), &settings);

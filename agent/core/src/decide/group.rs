@@ -8,7 +8,7 @@ use super::join::give_up;
 use super::new_settings::{self, Verdict};
 use super::observed::Observed;
 use super::plan::{Plan, STEADY_TICK, WAITING_TICK, waits};
-use super::ready::{lacks_binary, lacks_host};
+use super::ready::{explain_missing_binary, explain_unprepared_host};
 use super::rules::RuleResult;
 use super::{count_wanted_servers, features};
 use crate::config::{HealingMode, Settings};
@@ -63,7 +63,7 @@ pub fn answer(seen: &Observed, settings: &Settings, plan: &Plan) -> Answers {
     let blocker = find_arrival_blocker(seen, settings, plan);
     let is_hopeless = plan.phase == Phase::Parked
         || matches!(blocker, Some(ArrivalBlocker::Fitness(_) | ArrivalBlocker::UsableSettings));
-    let is_early = seen.age(seen.watch.started) < ARRIVAL_TIMEOUT;
+    let is_early = seen.age(seen.watch.muster_started_at) < ARRIVAL_TIMEOUT;
 
     Answers {
         has_arrived: blocker.is_none(),
@@ -76,7 +76,8 @@ pub fn answer(seen: &Observed, settings: &Settings, plan: &Plan) -> Answers {
 /// Whether this machine can be terminated without the cluster losing anything.
 pub fn may_go(seen: &Observed) -> bool {
     let has_left = seen.heal.requests.leave.is_some() && seen.record.data == Data::None;
-    let is_dispensable = has_left || features::have_stored_cluster(seen) || is_removed_without_witness(seen);
+    let is_dispensable =
+        has_left || features::is_cluster_stored_elsewhere(seen) || is_removed_with_no_server_left(seen);
 
     is_dispensable && features::object_to_termination(seen, "it stays").is_none()
 }
@@ -98,14 +99,16 @@ pub(super) fn find_objection(seen: &Observed) -> Option<Why> {
 
 /// Whether no server serves, so that the cluster may need this server's disk to come back.
 pub fn is_server_in_outage(seen: &Observed) -> bool {
-    seen.holds_data() && !seen.k3s.serves() && !seen.other_servers().any(Claim::serves)
+    seen.has_server_data_to_lose() && !seen.k3s.serves() && !seen.other_servers().any(Claim::serves)
 }
 
 fn find_arrival_blocker(seen: &Observed, settings: &Settings, plan: &Plan) -> Option<ArrivalBlocker> {
     // In the warm pool, the group stops a machine as soon as it has arrived. So it arrives only once the host is
     // prepared and k3s is downloaded, which is the slow part of joining.
     if waits_in_warm_pool(seen) {
-        return lacks_host(seen).or_else(|| lacks_binary(seen)).map(|_| ArrivalBlocker::Membership);
+        return explain_unprepared_host(seen)
+            .or_else(|| explain_missing_binary(seen))
+            .map(|_| ArrivalBlocker::Membership);
     }
     if plan.phase != Phase::Serving {
         return Some(ArrivalBlocker::Membership);
@@ -160,7 +163,7 @@ pub(super) fn hold_newcomer(seen: &Observed, _: &Settings) -> Option<RuleResult>
         return RuleResult::plan(waits(Phase::Preparing, why, STEADY_TICK));
     }
 
-    if seen.discovery.group.awaits_metadata && seen.age(seen.watch.started) < METADATA_TIMEOUT {
+    if seen.discovery.group.awaits_metadata && seen.age(seen.watch.muster_started_at) < METADATA_TIMEOUT {
         let detail = "asking the cloud's metadata service about this machine";
         let why = Why::new(Rule::PreparingHost, detail, "continues by itself");
         return RuleResult::plan(waits(Phase::Preparing, why, WAITING_TICK));
@@ -170,7 +173,7 @@ pub(super) fn hold_newcomer(seen: &Observed, _: &Settings) -> Option<RuleResult>
 
 /// Explains why the group still waits for a machine that serves. In other phases, the plan explains it.
 pub(super) fn explain_wait(seen: &Observed, settings: &Settings, plan: &Plan) -> Option<Why> {
-    if !seen.discovery.group.awaits_arrival || plan.phase != Phase::Serving {
+    if !seen.discovery.group.is_held_by_launch_hook || plan.phase != Phase::Serving {
         return None;
     }
 
@@ -203,7 +206,7 @@ pub(super) fn warn_of_failure(seen: &Observed) -> Option<Why> {
 
 /// Whether etcd has removed this terminating server, and no server is left to confirm that. The machine may go,
 /// and keeps its data.
-pub(super) fn is_removed_without_witness(seen: &Observed) -> bool {
+pub(super) fn is_removed_with_no_server_left(seen: &Observed) -> bool {
     let goes_down_anyway = seen.heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended);
     // etcd leaves a tombstone file on a member that was removed.
     goes_down_anyway && seen.has_tombstone() && !seen.other_servers().any(|claim| claim.serves())

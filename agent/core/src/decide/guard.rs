@@ -199,7 +199,7 @@ pub fn confirm_step(act: &Act, record: &Record, facts: &GuardFacts) -> Result<()
         // etcd itself refuses a learner that lags, and a promotion that would leave no majority.
         Act::PromoteLearner { member } => {
             check_ledger(record.is_joining_server())?;
-            let started = facts.learner.is_some_and(|own| own.member == *member && own.has_started());
+            let started = facts.learner.is_some_and(|own| own.member == *member && own.has_started_cleanly());
             if started { Ok(()) } else { Err(Refusal::no("k3s has not shown that it can run here")) }
         }
         Act::Heal { remedy, .. } => remedy::check_remedy(

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::observed::Observed;
-use super::plan::{Plan, WAITING_TICK, discards, waits};
+use super::plan::{Plan, WAITING_TICK, plan_discard_data, waits};
 use super::rules::RuleResult;
 use crate::founding::Certificate;
 use crate::gossip::Role;
@@ -19,7 +19,7 @@ pub(super) fn waits_for_mount(seen: &Observed) -> Option<RuleResult> {
     let mount = seen.k3s.missing_mount.as_ref()?;
     let is_member = seen.record.is_member();
     let has_data = !seen.k3s.has_no_data();
-    let may_mount_soon = !has_data && seen.age(seen.watch.started) < NEW_DISK_TIMEOUT;
+    let may_mount_soon = !has_data && seen.age(seen.watch.muster_started_at) < NEW_DISK_TIMEOUT;
     if !mount.hides_data(is_member, has_data) && !may_mount_soon {
         return None;
     }
@@ -40,5 +40,10 @@ pub(super) fn moves_returned_data_aside(seen: &Observed, certificate: &Certifica
         "its old data has returned, and {} has the current data",
         seen.find_join_server(certificate)?.name
     );
-    Some(discards(&seen.record, Rule::Discarding, reason, "the old data is moved aside, not deleted"))
+    Some(plan_discard_data(
+        &seen.record,
+        Rule::Discarding,
+        reason,
+        "the old data is moved aside, not deleted",
+    ))
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::admission::{Hazard, Refusal, admit_now, hazard, leave_operation};
 use super::heal::{self, Remedy, quorum};
-use super::plan::{Act, FAST_TICK, MOVED_ASIDE, WAITING_TICK, acts, ask_members, discards, waits};
-use super::rules::{Case, RuleResult, Step};
+use super::plan::{Act, FAST_TICK, MOVED_ASIDE, WAITING_TICK, acts, ask_members, plan_discard_data, waits};
+use super::rules::{Case, MemberRule, RuleResult};
 use super::{features, hand_over};
 use crate::feature::Checkpoint;
 use crate::gossip::Role;
@@ -19,7 +19,7 @@ use crate::types::{Datastore, MemberSeen, Phase, Rule, Why};
 const SERVER_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The rules for a leaving agent. The first match decides.
-const AGENT: &[Step] = &[
+const AGENT: &[MemberRule] = &[
     waits_for_admission,
     waits_for_a_server,
     drains_agent,
@@ -29,7 +29,7 @@ const AGENT: &[Step] = &[
 
 /// The rules for a leaving server. The first match decides, so a server that etcd may have removed already never
 /// reaches the quorum check in `waits_for_admission`.
-const SERVER: &[Step] = &[
+const SERVER: &[MemberRule] = &[
     finishes_if_removed,
     |case| waits_for_features(case, Checkpoint::StartToLeave),
     // Its own API gives no answer.
@@ -54,7 +54,7 @@ pub(super) fn decide(case: &Case<'_>) -> Option<RuleResult> {
         return requests
             .notice_ignored_because
             .clone()
-            .or_else(|| requests.unread_leave.clone())
+            .or_else(|| requests.unreadable_leave_request.clone())
             .map(RuleResult::Note);
     }
     let rules = if case.role == Role::Agent { AGENT } else { SERVER };
@@ -84,7 +84,7 @@ fn reason<'a>(case: &Case<'a>) -> &'a str {
 
 /// Stops k3s, and moves its data aside.
 fn discard(case: &Case<'_>, reason: String) -> Option<RuleResult> {
-    RuleResult::plan(discards(&case.seen.record, Rule::Leaving, reason, MOVED_ASIDE))
+    RuleResult::plan(plan_discard_data(&case.seen.record, Rule::Leaving, reason, MOVED_ASIDE))
 }
 
 fn is_drained(case: &Case<'_>) -> bool {
@@ -126,7 +126,7 @@ fn drains_agent(case: &Case<'_>) -> Option<RuleResult> {
 }
 
 fn waits_for_features(case: &Case<'_>, checkpoint: Checkpoint) -> Option<RuleResult> {
-    features::hold(case.seen, checkpoint).map(RuleResult::Plan)
+    features::find_wait_at_checkpoint(case.seen, checkpoint).map(RuleResult::Plan)
 }
 
 fn finishes_leaving(case: &Case<'_>) -> Option<RuleResult> {
@@ -261,7 +261,7 @@ fn resigns_its_vote(case: &Case<'_>) -> Option<RuleResult> {
         // k3s's controller removes the member of a deleted Node, but needs a minute to fail over if it ran on a
         // server that has just left.
         "its member is removed, then k3s is stopped here"
-    } else if hand_over::may_return(seen) && !hand_over::has_survivor(seen) {
+    } else if hand_over::may_return(seen) && !hand_over::has_other_possible_server(seen) {
         "its member is removed; its Node stays, because the whole cluster powers off"
     } else if hand_over::may_return(seen) && seen.heal.instances.own.is_some() && is_drained(case) {
         "its member is removed; its Node stays until the cloud confirms that the machine is gone"

@@ -7,10 +7,11 @@ use super::heal::quorum::{self, MemberChange};
 use super::heal::{self, NodeSeen};
 use super::join::{give_up, removed, roles, server};
 use super::plan::{
-    Act, FAST_TICK, MOVED_ASIDE, Plan, STEADY_TICK, WAITING_TICK, acts, commits, configure, discards, waits,
+    Act, FAST_TICK, MOVED_ASIDE, Plan, STEADY_TICK, WAITING_TICK, acts, commits, configure,
+    plan_discard_data, waits,
 };
-use super::ready::{explain_k3s_start, waits_to_run};
-use super::rules::{Case, RuleResult, Step, run_until_plan};
+use super::ready::{explain_k3s_start, plan_wait_for_prerequisites};
+use super::rules::{Case, MemberRule, RuleResult, run_until_plan};
 use super::{by_hand, damage, database, drill, features, leaves};
 use crate::config::Settings;
 use crate::decide::change;
@@ -20,22 +21,22 @@ use crate::types::{Datastore, Hazard, Instant, Phase, Rule, Why};
 
 /// The rules that end or interrupt a membership. The first plan decides. Without one, the member serves or is
 /// coming back.
-const MEMBER: &[Step] = &[
+const MEMBER: &[MemberRule] = &[
     leaves::confirms_removal_in_shutdown,
     by_hand::stays_stopped,
     // Damaged files are replaced before the wait for k3s, whose binary may be one of them.
     damage::replaces_files,
-    damage::reports_unread,
+    damage::reports_unreadable_file,
     waits_for_host_and_k3s,
     // The later rules need a machine with data.
     handle_lost_server_data,
     handle_lost_agent_data,
-    server::is_cut_off,
+    server::redirect_cut_off_agent,
     // An operator's request takes precedence over the cluster's actions on this machine.
     follow_order_to_leave,
-    removed::was_removed,
-    database::was_replaced,
-    heal::was_promoted,
+    removed::handle_removal,
+    database::demote_if_replaced,
+    heal::obey_promotion,
     drill::is_off,
     change::judge_release_trial,
     change::report_settings_trial,
@@ -61,7 +62,7 @@ pub(super) fn decide(case: &Case<'_>) -> Plan {
     // Save the voters in any state, because a recovery needs that list if this server survives a lost quorum.
     if plan.commit.is_none() && case.is_server() {
         let with_voters = |voters| Box::new(Record { voters, ..Record::clone(&case.seen.record) });
-        plan.commit = heal::voters_changed(case.seen).map(with_voters);
+        plan.commit = heal::find_changed_voters(case.seen).map(with_voters);
     }
     plan
 }
@@ -77,7 +78,7 @@ fn follow_order_to_leave(case: &Case<'_>) -> Option<RuleResult> {
 
 /// A running k3s needs neither the binary's source nor a prepared host.
 fn waits_for_host_and_k3s(case: &Case<'_>) -> Option<RuleResult> {
-    if case.runs() { None } else { waits_to_run(case.seen).map(RuleResult::Plan) }
+    if case.is_k3s_running() { None } else { plan_wait_for_prerequisites(case.seen).map(RuleResult::Plan) }
 }
 
 fn handle_lost_server_data(case: &Case<'_>) -> Option<RuleResult> {
@@ -95,7 +96,7 @@ fn handle_lost_server_data(case: &Case<'_>) -> Option<RuleResult> {
         return RuleResult::plan(waits(Phase::Degraded, why, WAITING_TICK));
     }
     let reason = "its k3s data is gone from the disk".to_owned();
-    RuleResult::plan(discards(&seen.record, Rule::Discarding, reason, MOVED_ASIDE))
+    RuleResult::plan(plan_discard_data(&seen.record, Rule::Discarding, reason, MOVED_ASIDE))
 }
 
 /// Without data, k3s knows only one server and waits for it forever. So the agent rejoins through a live one.
@@ -122,12 +123,12 @@ fn plan_while_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
         // Not `serving`, so that operators and other machines notice.
         let mut plan = waits(Phase::Degraded, why, STEADY_TICK);
         plan.asks = announce_split(case);
-        plan.why.push(serving(settings, role));
+        plan.why.push(explain_serving(settings, role));
         plan.why.extend(notes);
         return plan;
     }
     let tick = if heal::is_spare_needed(case) { WAITING_TICK } else { STEADY_TICK };
-    let mut plan = acts(Phase::Serving, serving(settings, role), keep_k3s_running(case), tick);
+    let mut plan = acts(Phase::Serving, explain_serving(settings, role), keep_k3s_running(case), tick);
     plan.commit = save_proven_release(case);
     if case.is_server() {
         plan.manages_cluster = true;
@@ -208,7 +209,7 @@ fn plan_while_not_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     // Report a lost quorum first, because it explains everything else.
     let quorum_loss = match role {
         Role::Server => database::find_blocker(seen).or_else(|| heal::quorum_lost(seen)),
-        Role::Agent => heal::servers_lost(seen, certificate, settings.servers),
+        Role::Agent => heal::report_lost_servers(seen, certificate, settings.servers),
         Role::Undecided | Role::Unknown => None,
     };
     if quorum_loss.is_some() {
@@ -227,8 +228,8 @@ fn plan_while_not_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
 
 fn keep_k3s_running(case: &Case<'_>) -> Vec<Act> {
     let Case { seen, certificate, role, .. } = *case;
-    let server =
-        server::server_of_running_agent(seen, role).or_else(|| server::stable_server(seen, certificate));
+    let server = server::server_of_running_agent(seen, role)
+        .or_else(|| server::choose_configured_server(seen, certificate));
     let start = seen.is_stopped(role).then_some(Act::Start { role });
     [configure(certificate, role, server), Act::Enable { role }].into_iter().chain(start).collect()
 }
@@ -282,7 +283,7 @@ fn free_reimaged_name(case: &Case<'_>) -> Option<Act> {
     admit_act(seen, &removal).is_ok().then_some(removal)
 }
 
-pub(super) fn serving(settings: &Settings, role: Role) -> Why {
+pub(super) fn explain_serving(settings: &Settings, role: Role) -> Why {
     let word = if role == Role::Server { "server" } else { "agent" };
     Why::new(Rule::Serving, format!("{word} of cluster {}", settings.cluster), "nothing to do")
 }

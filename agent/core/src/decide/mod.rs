@@ -80,7 +80,7 @@ pub use receipts::UPGRADE_FAILURES;
 pub use receipts::issue_receipts;
 pub use report::{Outcome, Report};
 pub(crate) use retired::is_token_retired;
-pub use retired::is_used_by_most;
+pub use retired::is_token_used_by_most_servers;
 pub use retries::{Attempt, Retries};
 pub(crate) use server_count::count_wanted_servers;
 pub use since::{Since, track_since};
@@ -110,7 +110,7 @@ const FIRST: &[FirstRule] = &[
     |seen, _, _| settled::moves_data_aside(seen),
     |seen, _, _| annul::move_orphaned_agent(seen).map(RuleResult::Plan),
     |seen, settings, annulment| RuleResult::plan(annul::follow(seen, settings, annulment?)),
-    |seen, settings, _| annul::annulled_but_live(seen, settings).map(RuleResult::Plan),
+    |seen, settings, _| annul::plan_for_live_annulled_cluster(seen, settings).map(RuleResult::Plan),
     // Others have created the cluster.
     |seen, settings, _| trust::judge_reported_certificate(seen, settings).map(RuleResult::Plan),
     |seen, settings, _| settled::two_clusters(seen, settings),

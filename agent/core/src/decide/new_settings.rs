@@ -109,7 +109,7 @@ fn judge_worker(seen: &Observed) -> Verdict {
 
     let Some(own_group) = &group.id else {
         let may_learn_group = matches!(group.failure, Some(GroupFailure::Request(_)))
-            && seen.age(seen.watch.started) < GROUP_NAME_TIMEOUT;
+            && seen.age(seen.watch.muster_started_at) < GROUP_NAME_TIMEOUT;
         let has_server_in_a_group = servers().any(|claim| claim.group.is_some());
         return if may_learn_group && has_server_in_a_group { Verdict::Pending } else { Verdict::Usable };
     };
@@ -133,7 +133,7 @@ pub fn find_database_fault(database: &Known<DatabaseSeen>, cluster: &ClusterId) 
         Known::Unknown(unread) => Some(unread.to_string()),
         Known::Yes(database) => match find_member_blocker(database, cluster)? {
             Blocker::Silent(why) | Blocker::Wrong(why) => Some(why.detail.into_owned()),
-            Blocker::Free | Blocker::Taken(_) | Blocker::Restored(_) => None,
+            Blocker::NoFounder | Blocker::OtherFounder(_) | Blocker::Restored(_) => None,
         },
     }
 }
@@ -193,7 +193,7 @@ pub(super) fn report(seen: &Observed, settings: &Settings) -> Option<Why> {
 }
 
 /// The reason that keeps this machine from being promoted: its k3s would get a vote, and then fail on its flags.
-pub(super) fn report_failed_rehearsal(seen: &Observed) -> Option<Why> {
+pub(super) fn report_failing_server_flags(seen: &Observed) -> Option<Why> {
     let CheckResult::FlagsFail(cause) = &seen.discovery.group.settings_check else { return None };
 
     Some(Why::new(Rule::SettingsUnusable, cause.clone(), format!("correct that flag in {SERVER_CONFIG}")))
@@ -223,7 +223,7 @@ fn own_compared_settings<'a>(seen: &'a Observed, settings: &Settings) -> Setting
     let digests = seen.condition.revision.claim.as_ref().map_or("", |own| &own.digests);
 
     SettingsSummary {
-        parameters: &seen.shared.values,
+        parameters: &seen.shared_parameters.values,
         digests,
         is_healing_off: settings.healing.mode == HealingMode::Off,
     }
@@ -233,11 +233,11 @@ fn own_compared_settings<'a>(seen: &'a Observed, settings: &Settings) -> Setting
 fn list_comparable_servers(seen: &Observed) -> Vec<Server<'_>> {
     let servers = seen
         .other_servers()
-        .filter(|claim| claim.serves() && shared_settings::is_shared_with(seen.view(), claim));
+        .filter(|claim| claim.serves() && shared_settings::has_same_revision_as(seen.view(), claim));
 
     let comparable = servers.filter_map(|claim| {
-        let parameters = if claim.parameters == seen.shared.hash {
-            &seen.shared.values
+        let parameters = if claim.parameters == seen.shared_parameters.hash {
+            &seen.shared_parameters.values
         } else {
             seen.peers.peers.get(&claim.owner)?.parameters.as_ref()?
         };

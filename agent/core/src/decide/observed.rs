@@ -32,7 +32,7 @@ pub struct Observed {
     pub host: HostSeen,
     pub peers: Arc<PeerView>,
     /// This node's values of the parameters that every node must share.
-    pub shared: Arc<HashedParameters>,
+    pub shared_parameters: Arc<HashedParameters>,
     /// The timers that Muster keeps in memory.
     pub watch: Watch,
     /// Recent results of fetching `/cacerts`, by address.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::observed::Observed;
 use super::plan::{Plan, STEADY_TICK, WAITING_TICK, commits, waits};
-use super::rules::{Check, RuleResult};
+use super::rules::{MachineRule, RuleResult};
 use super::{retired, warnings};
 use crate::config::Settings;
 use crate::gossip::Role;
@@ -24,13 +24,13 @@ const ROLLBACK_INTERVAL_SECONDS: u64 = 600;
 
 /// The first matching rule decides. `continues_after_rollback` lets a member go on, so it must precede the two rules
 /// that would park that member. Otherwise the order only selects the message.
-const PARKED: &[Check] = &[
+const PARKED: &[MachineRule] = &[
     // The machine does not match its configuration or its disk.
     cluster_was_renamed,
     continues_after_rollback,
     is_behind_its_claims,
     has_a_twin,
-    |seen, settings| retired::parks(seen, settings).map(RuleResult::Plan),
+    |seen, settings| retired::plan_parking_for_retired_token(seen, settings).map(RuleResult::Plan),
     // These keep a newcomer out, and never stop a member.
     super::group::hold_newcomer,
     has_left,
@@ -124,7 +124,7 @@ fn name_is_taken(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let other = seen.live().find(|c| c.name == seen.node.name && c.address != seen.node.address)?;
     let polls = seen.peers.peers.get(&other.owner).is_some_and(|peer| peer.is_polling);
     let may_have_stopped =
-        polls && other.role == Role::Agent && seen.age(seen.watch.started) < POLLING_LIVENESS;
+        polls && other.role == Role::Agent && seen.age(seen.watch.muster_started_at) < POLLING_LIVENESS;
     if may_have_stopped {
         let detail = format!(
             "{} has recently answered at {}, and may be this machine before a reboot",
@@ -146,7 +146,11 @@ fn name_is_taken(seen: &Observed, _: &Settings) -> Option<RuleResult> {
 
 /// Keeps a new machine out while another has its address, because a check of the CA there could reach either.
 fn address_is_shared(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    if seen.record.data == Data::None { parks(warnings::address_shared(seen)?, WAITING_TICK) } else { None }
+    if seen.record.data == Data::None {
+        parks(warnings::warn_of_shared_address(seen)?, WAITING_TICK)
+    } else {
+        None
+    }
 }
 
 fn host_is_unfit(seen: &Observed, _: &Settings) -> Option<RuleResult> {

@@ -235,7 +235,7 @@ pub(super) fn acts(phase: Phase, why: Why, acts: impl IntoIterator<Item = Act>, 
 pub(super) const MOVED_ASIDE: &str = "k3s is stopped and its data moved aside, not deleted";
 
 /// A plan that discards this machine's cluster data, under the given rule.
-pub(super) fn discards(record: &Record, rule: Rule, reason: String, then: &'static str) -> Plan {
+pub(super) fn plan_discard_data(record: &Record, rule: Rule, reason: String, then: &'static str) -> Plan {
     let next = record.with_data(Data::Discarding { reason: reason.clone() });
     Plan { discarded_by: Some(rule), ..commits(Phase::Joining, Why::new(rule, reason, then), next) }
 }

@@ -98,7 +98,7 @@ fn may_return(seen: &Observed, settings: &Settings, cluster: &LineagePosition) -
     let mut servers = seen.heard().filter(is_server_of_cluster).peekable();
     // After a restart, gossip knows no silent machines, so their silence counts from Muster's start.
     if servers.peek().is_none() {
-        return seen.age(seen.watch.started) < grace;
+        return seen.age(seen.watch.muster_started_at) < grace;
     }
 
     // A server will not return if its address now answers with another identity, as after `muster reset`.

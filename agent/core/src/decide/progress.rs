@@ -18,7 +18,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 
 /// Backs off before the next attempt to join, after several failed. Each failure moves k3s's data aside (discards it).
-pub(super) fn backs_off(seen: &Observed) -> Option<Plan> {
+pub(super) fn plan_join_backoff(seen: &Observed) -> Option<Plan> {
     let failed = seen.watch.failed_joins;
     let doublings = failed.checked_sub(FAILURES_BEFORE_BACKOFF)?;
     let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(doublings)).min(LONGEST_PAUSE);
@@ -104,7 +104,7 @@ fn duration_of(limit: Limit, settings: &Settings) -> Duration {
     let healing = &settings.healing;
     match limit {
         Limit::Step => STALL_TIMEOUT,
-        Limit::Healing => STALL_TIMEOUT + healing.grace + healing.drain + healing.patience,
+        Limit::Healing => STALL_TIMEOUT + healing.grace + healing.drain + healing.promotion_timeout,
         Limit::Rollout => ROLLOUT_TIMEOUT,
         Limit::Unlimited => Duration::MAX,
     }

@@ -9,7 +9,9 @@ use super::admission::queue::StallTimer;
 use super::adoption::AdoptionSeen;
 use super::change::{Check, SettingsTrial, SettingsVerdict, Trial, UntestedSettings, is_on_trial};
 use super::features::find_hazard;
-use super::heal::{HealSeen, Holder, NodeSeen, Order, OwnSeen, Reach, Requests, RestartSeen, RestoreSeen};
+use super::heal::{
+    HealSeen, LeaseHolder, NodeSeen, Order, OwnSeen, Reach, Requests, RestartSeen, RestoreSeen,
+};
 use super::pause::PauseTimer;
 use super::since::{Departures, Since, TerminatedPollers, Watcher};
 use super::{AnnulRequest, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Observed, database};
@@ -29,17 +31,17 @@ use crate::types::{
 #[derive(Debug)]
 pub struct Readings {
     pub now: Instant,
-    pub fresh_cluster: ClusterId,
+    pub fresh_cluster_id: ClusterId,
     /// Random bits for the jitter of the backoff after this machine's attempt to found a cluster was overtaken.
     pub random_bits: u64,
     pub node: NodeFacts,
     pub record: Arc<Record>,
-    pub annul: Option<AnnulRequest>,
+    pub annul_request: Option<AnnulRequest>,
     pub permission: PermissionSeen,
     pub host: HostSeen,
     pub peers: Arc<PeerView>,
     pub shared: Arc<HashedParameters>,
-    pub checks: BTreeMap<IpAddr, Known<CaHash>>,
+    pub ca_checks: BTreeMap<IpAddr, Known<CaHash>>,
     pub members: Known<Vec<MemberSeen>>,
     pub members_are_fresh: bool,
     pub api: BTreeMap<String, Known<CaHash>>,
@@ -56,7 +58,7 @@ pub struct HealReadings {
     pub survey: SurveyReading,
     pub instances: InstancesSeen,
     pub drains: Drains,
-    pub mute: BTreeSet<IpAddr>,
+    pub unproven_addresses: BTreeSet<IpAddr>,
     pub node: Known<OwnNode>,
     /// Whether the Node has an order to become a server, and the admission policy does not protect that order.
     pub has_unprotected_promotion: bool,
@@ -79,8 +81,8 @@ pub struct HealReadings {
 /// A serving server's latest reading of the cluster's Leases and Nodes. By default everything is unknown.
 #[derive(Debug, Clone, Default)]
 pub struct SurveyReading {
-    pub lease: Known<Holder>,
-    pub turn: Known<Holder>,
+    pub lease: Known<LeaseHolder>,
+    pub turn: Known<LeaseHolder>,
     pub nodes: Known<Vec<NodeSeen>>,
     pub predates_remedy: bool,
     pub census: Option<Arc<super::heal::Census>>,
@@ -93,7 +95,7 @@ pub struct SurveyReading {
 pub struct Drains {
     pub draining: Option<String>,
     pub drained: Option<String>,
-    pub held: BTreeMap<String, HeldDrain>,
+    pub blocked: BTreeMap<String, HeldDrain>,
 }
 
 /// What Muster has written on this machine's Node object.
@@ -196,13 +198,13 @@ impl Memory {
             k3s,
             discovery,
             database: readings.database,
-            fresh_cluster_id: readings.fresh_cluster,
+            fresh_cluster_id: readings.fresh_cluster_id,
             node: readings.node,
-            annul_request: readings.annul,
+            annul_request: readings.annul_request,
             permission: readings.permission,
             host: readings.host,
-            shared: readings.shared,
-            ca_checks: readings.checks,
+            shared_parameters: readings.shared,
+            ca_checks: readings.ca_checks,
             members: readings.members,
             members_are_fresh: readings.members_are_fresh,
             api: readings.api,
@@ -229,11 +231,11 @@ impl Memory {
 
         // The healing facts are taken out of `seen`, so that they can be changed while the rest is borrowed.
         let mut heal = std::mem::take(Arc::make_mut(&mut seen.heal));
-        heal.restart.settings.runs_failed_settings |= seen.condition.revision.runs_failed_settings;
+        heal.restart.settings.runs_failed_settings |= seen.condition.revision.must_restart_now;
         if let Some(trial) = trial {
             self.trial.observe(&seen, &heal, trial.kubelet_release.as_deref());
             if let Some((check, saved)) = trial.check {
-                self.unsaved_workloads = self.trial.record_against(check, saved);
+                self.unsaved_workloads = self.trial.record_check(check, saved);
             }
             heal.restart.health = self.trial.health(now);
             if self.settings_version != trial.settings_version {
@@ -301,20 +303,20 @@ impl HealReadings {
             nodes: survey.nodes,
             predates_remedy: survey.predates_remedy,
             census: survey.census,
-            overdue: survey.overdue,
+            overdue_nodes: survey.overdue,
             departed: Vec::new(),
             instances: self.instances,
             reach: survey.reach,
-            unproven_addresses: self.mute,
+            unproven_addresses: self.unproven_addresses,
             terminated: seen.discovery.terminated.clone(),
             draining: self.drains.draining,
             drained: self.drains.drained,
-            held_drains: self.drains.held,
+            held_drains: self.drains.blocked,
             own: OwnSeen {
                 order,
                 instance: self.node.yes().and_then(|node| node.instance.clone()),
                 node: self.node.map(|_| ()),
-                marked,
+                node_identity: marked,
                 log: if is_member { log_end } else { None },
                 revision: self.revision,
                 votes_by_log: is_voter_in_log && !is_member,
@@ -327,7 +329,7 @@ impl HealReadings {
             adoption: self.adoption,
             now_unix: self.now_unix,
             since: Since::default(),
-            judged: None,
+            server_verdicts: None,
             pause: None,
         }
     }

@@ -9,12 +9,12 @@ use super::plan::{FAST_TICK, Plan, WAITING_TICK, waits};
 use crate::gossip::{Claim, Role};
 use crate::types::{Datastore, Known, Phase, ResolvedBy, Rule, Why};
 
-pub(super) fn lacks_host(seen: &Observed) -> Option<Why> {
+pub(super) fn explain_unprepared_host(seen: &Observed) -> Option<Why> {
     let detail = "setting up swap, kernel modules and sysctls";
     (!seen.host.prepared).then(|| Why::new(Rule::PreparingHost, detail, "continues by itself"))
 }
 
-pub(super) fn lacks_binary(seen: &Observed) -> Option<Why> {
+pub(super) fn explain_missing_binary(seen: &Observed) -> Option<Why> {
     Some(match &seen.k3s.binary {
         Binary::Ready => return None,
         Binary::Wanted => Why::new(Rule::K3sWanted, "k3s is not installed yet", "it is being downloaded"),
@@ -32,10 +32,10 @@ pub(super) fn lacks_binary(seen: &Observed) -> Option<Why> {
 }
 
 /// The plan that waits until the host is prepared and the k3s binary is installed. `None` once both are.
-pub(super) fn waits_to_run(seen: &Observed) -> Option<Plan> {
-    match lacks_host(seen) {
+pub(super) fn plan_wait_for_prerequisites(seen: &Observed) -> Option<Plan> {
+    match explain_unprepared_host(seen) {
         Some(why) => Some(waits(Phase::Preparing, why, FAST_TICK)),
-        None => Some(waits(Phase::Preparing, lacks_binary(seen)?, WAITING_TICK)),
+        None => Some(waits(Phase::Preparing, explain_missing_binary(seen)?, WAITING_TICK)),
     }
 }
 

@@ -43,10 +43,10 @@ fn leave_state(seen: &Observed, settings: &Settings, report: &Report, request: &
     }
 
     // etcd has removed this terminating server, and no server is left that could confirm it.
-    if super::group::is_removed_without_witness(seen) {
+    if super::group::is_removed_with_no_server_left(seen) {
         return State::Done;
     }
-    if super::features::have_stored_cluster(seen) {
+    if super::features::is_cluster_stored_elsewhere(seen) {
         let cause = "it is the last server, and the bucket has its final backup".to_owned();
         return State::Refused(Blocker::new(Cause::Machine, cause));
     }

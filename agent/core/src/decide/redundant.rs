@@ -29,7 +29,7 @@ pub(super) fn record_redundancy(seen: &Observed, plan: &mut Plan) {
     let another_serves = seen.other_servers().any(|other| other.serves());
 
     if others_hold_it && another_serves && !is_disputed {
-        let number = seen.record.next_discarded();
+        let number = seen.record.next_discard_number();
         next.redundant = seen.record.branch().map(|branch| RedundantData { number, branch });
     }
 }
@@ -50,7 +50,7 @@ pub fn find_holder(act: &Act, record: &Record) -> Option<Branch> {
 mod tests {
     use super::*;
     use crate::decide::heal::tests::healer;
-    use crate::decide::plan::discards;
+    use crate::decide::plan::plan_discard_data;
     use crate::decide::tests::{heal_of, hears, record, server, settings, view};
     use crate::types::Known;
 
@@ -64,7 +64,7 @@ mod tests {
     fn is_redundant(rule: Rule, change: fn(&mut Observed)) -> bool {
         let mut seen = serving();
         change(&mut seen);
-        let mut plan = discards(&seen.record, rule, String::new(), "");
+        let mut plan = plan_discard_data(&seen.record, rule, String::new(), "");
         record_redundancy(&seen, &mut plan);
 
         let next = plan.commit.unwrap();

@@ -36,7 +36,7 @@ pub struct ReleaseFacts<'a> {
     /// The releases that the cluster's live servers report.
     pub server_releases: &'a [String],
     /// A server that has not reported its running release, if any. Agents wait for it.
-    pub unreported: Option<String>,
+    pub unreported_server: Option<String>,
     /// The release that an operator wants for the whole cluster.
     pub wanted: Option<&'a str>,
     /// A release that failed on a machine of the same role.
@@ -57,7 +57,7 @@ pub struct Halted<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BinaryGoal {
     /// Install this release.
-    Have(String),
+    Install(String),
     /// Download this release, and install it only when it is this server's turn to restart.
     Prepare(String),
     /// No release is configured and no cluster exists: use any local file's release, or else this one.
@@ -73,7 +73,7 @@ pub struct OwnRelease<'a> {
     pub version: &'a str,
     pub is_version_configured: bool,
     pub installed: Option<&'a str>,
-    pub runs: Option<&'a str>,
+    pub running: Option<&'a str>,
     /// The servers that k3s on an agent knows.
     pub known_servers: &'a [IpAddr],
     /// The release that a backup needs, if this machine is restoring one.
@@ -85,7 +85,7 @@ pub struct OwnRelease<'a> {
 pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> BinaryGoal {
     if let (Data::Provisional { restores: Some(_), .. }, Some(release)) = (&record.data, here.backup_release)
     {
-        return BinaryGoal::Have(release.to_owned());
+        return BinaryGoal::Install(release.to_owned());
     }
 
     let knows_cluster = record.certificate.is_some();
@@ -107,12 +107,12 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Binar
     if matches!(record.data, Data::Joining { role: Role::Agent, .. })
         && let Some(release) = find_older_release(here, &server_releases, peers)
     {
-        return BinaryGoal::Have(release.to_owned());
+        return BinaryGoal::Install(release.to_owned());
     }
     // The operator's requests are numbered. A failure under an earlier request halts nothing.
     let request_number = record.wanted_upgrade_number();
     let follows_servers = data_role == DataRole::Follows;
-    let own_failure = halted(record, peers).map(|halted| {
+    let own_failure = find_own_halted_upgrade(record, peers).map(|halted| {
         let etcd_minor = peers.live().filter_map(|claim| claim.restart.etcd).max();
         // `record.ran` is the last release that worked here.
         let rollback_release = record.ran.as_deref().filter(|ran| match data_role {
@@ -122,7 +122,7 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Binar
         Halted { failed_on: here.node, release: &halted.release, rollback_release, cause: &halted.cause }
     });
     let find_peers_failure = || {
-        let own_release = here.runs.or(here.installed);
+        let own_release = here.running.or(here.installed);
         live_servers().find_map(|claim| {
             if follows_servers {
                 // A server's claim names the agent on which the server's release has failed.
@@ -153,7 +153,11 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Binar
         installed: here.installed,
         data_role,
         server_releases: &server_releases,
-        unreported: if waits_for_reports { unreported(here.known_servers, peers) } else { None },
+        unreported_server: if waits_for_reports {
+            find_unreported_server(here.known_servers, peers)
+        } else {
+            None
+        },
         wanted: record.wanted_upgrade().map(|wanted| &*wanted.release),
         // An agent ignores its own failure once no server has that release, or it would hide a newer failure.
         halted: own_failure
@@ -166,7 +170,7 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Binar
 
 pub fn choose_goal(facts: &ReleaseFacts<'_>) -> BinaryGoal {
     match (facts.data_role, facts.installed) {
-        (DataRole::New, _) if facts.is_version_configured => BinaryGoal::Have(facts.version.to_owned()),
+        (DataRole::New, _) if facts.is_version_configured => BinaryGoal::Install(facts.version.to_owned()),
         (DataRole::New, _) => BinaryGoal::First(facts.version.to_owned()),
         // Ignore its own configuration: a newer k3s must not join older servers, and an older k3s must not
         // join newer data.
@@ -176,7 +180,7 @@ pub fn choose_goal(facts: &ReleaseFacts<'_>) -> BinaryGoal {
                 .iter()
                 .map(String::as_str)
                 .min_by_key(|version| Release::parse(version));
-            BinaryGoal::Have(
+            BinaryGoal::Install(
                 lowest.or_else(|| find_newest_requested(facts)).unwrap_or(facts.version).to_owned(),
             )
         }
@@ -196,7 +200,7 @@ pub fn find_upgrade_request<'a>(record: &'a Record, peers: &'a PeerView) -> Opti
 }
 
 /// The release that failed on this machine, until the operator's next request.
-pub fn halted<'a>(record: &'a Record, peers: &PeerView) -> Option<&'a Upgrade> {
+pub fn find_own_halted_upgrade<'a>(record: &'a Record, peers: &PeerView) -> Option<&'a Upgrade> {
     let is_current = |halted: &&Upgrade| {
         find_upgrade_request(record, peers).is_none_or(|wanted| halted.number >= wanted.number)
     };
@@ -208,7 +212,7 @@ fn describe_failure(name: &str, release: &str, cause: &str) -> String {
     format!("k3s {release} did not work on {name}{colon}{}", crate::types::brief(cause))
 }
 
-pub(super) fn halted_on_agent(name: &str, release: &str, cause: &str) -> Why {
+pub(super) fn explain_halt_on_agent(name: &str, release: &str, cause: &str) -> Why {
     let next = format!(
         "no other agent starts the upgrade. Find the cause there with muster log -v; then, on a server: muster upgrade k3s {release}"
     );
@@ -247,8 +251,8 @@ fn choose_for_agent(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
     };
     if let Some(halted) = facts.halted.filter(|halted| halted.release == lowest) {
         return match halted.rollback_release.filter(|back| *back != installed) {
-            Some(back) => BinaryGoal::Have(back.to_owned()),
-            None => BinaryGoal::Keep(Some(halted_on_agent(halted.failed_on, lowest, halted.cause))),
+            Some(back) => BinaryGoal::Install(back.to_owned()),
+            None => BinaryGoal::Keep(Some(explain_halt_on_agent(halted.failed_on, lowest, halted.cause))),
         };
     }
     let own_release = Release::parse(installed);
@@ -258,8 +262,8 @@ fn choose_for_agent(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
             && Release::parse(lowest) < own_release
             && check_data_compatibility(installed, lowest).is_ok()
     };
-    if facts.unreported.is_none() && (Release::parse(lowest) > own_release || servers_rolled_back()) {
-        return BinaryGoal::Have(lowest.to_owned());
+    if facts.unreported_server.is_none() && (Release::parse(lowest) > own_release || servers_rolled_back()) {
+        return BinaryGoal::Install(lowest.to_owned());
     }
     // The agent keeps its release. If a newer one is configured or runs on a server, explain the wait.
     let named = facts.is_version_configured.then_some(facts.version);
@@ -268,7 +272,7 @@ fn choose_for_agent(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
         return BinaryGoal::Keep(None);
     }
     let unreported = facts
-        .unreported
+        .unreported_server
         .as_ref()
         .map(|server| format!("{server} has not reported which k3s it runs, or is unhealthy with it"));
     let reason = unreported.unwrap_or_else(|| format!("a server still has {lowest}"));
@@ -281,7 +285,7 @@ fn choose_for_server(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
     let Some(wanted) = find_newest_requested(facts) else { return BinaryGoal::Keep(None) };
     if let Some(halted) = facts.halted.filter(|halted| halted.release == wanted) {
         if let Some(back) = halted.rollback_release.filter(|back| *back != installed) {
-            return BinaryGoal::Have(back.to_owned());
+            return BinaryGoal::Install(back.to_owned());
         }
         let detail = describe_failure(halted.failed_on, wanted, halted.cause);
         let next = match halted.rollback_release {
@@ -293,7 +297,7 @@ fn choose_for_server(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
         return BinaryGoal::Keep(Some(Why::new(Rule::K3sUpgradeHalted, detail, next)));
     }
     if installed == wanted {
-        return BinaryGoal::Have(wanted.to_owned());
+        return BinaryGoal::Install(wanted.to_owned());
     }
     let servers = facts.server_releases.iter().map(String::as_str);
     match std::iter::once(installed).chain(servers).find_map(|from| check_upgrade(from, wanted).err()) {
@@ -308,14 +312,14 @@ fn choose_for_server(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
         // stage it, or any restart of k3s would start it.
         None if adds_gateway_api(installed, wanted) => BinaryGoal::Prepare(wanted.to_owned()),
         // An operator who configures a release may restart k3s by hand, and expects it to be installed.
-        None => BinaryGoal::Have(wanted.to_owned()),
+        None => BinaryGoal::Install(wanted.to_owned()),
     }
 }
 
 /// Names a server that has not reported which k3s it *runs*. Until it has read its Node, a server reports the
 /// binary on disk, which may be newer. `known_servers` are the servers that the local k3s load balancer knows; if it is
 /// empty, only the servers in gossip are checked.
-pub fn unreported(known_servers: &[IpAddr], peers: &PeerView) -> Option<String> {
+pub fn find_unreported_server(known_servers: &[IpAddr], peers: &PeerView) -> Option<String> {
     let servers = || peers.live().filter(|claim| claim.role == Role::Server);
     if let Some(address) =
         known_servers.iter().find(|address| servers().all(|claim| claim.address != **address))
@@ -377,7 +381,7 @@ mod tests {
             installed,
             data_role: place,
             server_releases: servers,
-            unreported,
+            unreported_server: unreported,
             wanted,
             halted,
         }
@@ -389,7 +393,7 @@ mod tests {
 
     fn word(aim: BinaryGoal) -> String {
         match aim {
-            BinaryGoal::Have(version) => version,
+            BinaryGoal::Install(version) => version,
             BinaryGoal::First(version) => format!("first {version}"),
             BinaryGoal::Prepare(version) => format!("beside {version}"),
             BinaryGoal::Keep(why) => {
@@ -481,7 +485,10 @@ mod tests {
         let follows = |kept, servers: &[&str], unreported: Option<&str>| {
             let servers = outcomes(servers);
             let unreported = unreported.map(str::to_owned);
-            word(choose_goal(&ReleaseFacts { unreported, ..scene(DataRole::Follows, Some(kept), &servers) }))
+            word(choose_goal(&ReleaseFacts {
+                unreported_server: unreported,
+                ..scene(DataRole::Follows, Some(kept), &servers)
+            }))
         };
         let (old, all) = ("v1.35.6+k3s1", [NEW, NEW]);
         assert_eq!(follows(old, &all, None), NEW);
@@ -511,7 +518,7 @@ mod tests {
         assert_eq!(both, ["10.0.0.1", "10.0.0.2"].map(|ip| ip.parse::<IpAddr>().unwrap()));
         assert!(listed(r#"{"ServerAddresses":null}"#).is_empty() && listed("{").is_empty());
         let mut peers = PeerView::default();
-        assert_eq!(unreported(&[], &peers).as_deref(), Some("every server"));
+        assert_eq!(find_unreported_server(&[], &peers).as_deref(), Some("every server"));
         let mut add_claim = |n: u8, ready: Option<bool>, version: Option<&str>| {
             let id = crate::gossip::testing::signer(n).node_id().clone();
             let claim = Claim {
@@ -525,7 +532,7 @@ mod tests {
             let gossip_address = SocketAddr::new(claim.address, 7846);
             let (claim, live) = (Arc::new(claim), true);
             peers.peers.insert(id, Peer { claim, live, gossip_address, parameters: None, is_polling: false });
-            unreported(&both, &peers)
+            find_unreported_server(&both, &peers)
         };
         assert_eq!(add_claim(1, Some(true), Some(NEW)).as_deref(), Some("the server at 10.0.0.2"));
         // Its agent has just started, so it reports the binary on its disk.

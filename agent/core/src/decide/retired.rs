@@ -20,7 +20,9 @@ const ADVICE: &str = "write the new token into this machine's token file, then: 
 fn explain(seen: &Observed, consequence: &str) -> Why {
     let detail = format!("the cluster's token was changed, and this machine has the old one. {consequence}");
     // `orphan` is a member that has the new token, but knows no live server to which the operator could turn.
-    let Some(orphan) = seen.peers.orphan else { return Why::new(Rule::TokenRetired, detail, ADVICE) };
+    let Some(orphan) = seen.peers.orphaned_reporter else {
+        return Why::new(Rule::TokenRetired, detail, ADVICE);
+    };
     let next = format!(
         "get the new token from the agent at {orphan}: muster token show. Write it into this machine's token \
          file, then: systemctl restart muster"
@@ -33,12 +35,12 @@ fn explain(seen: &Observed, consequence: &str) -> Why {
 ///
 /// An operator may still restore a backup here, unless a member reports a live server. That gives the old token no
 /// power over the surviving machines, because they accept no message under it.
-pub(super) fn parks(seen: &Observed, settings: &Settings) -> Option<Plan> {
+pub(super) fn plan_parking_for_retired_token(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let record = &seen.record;
     if record.certificate.is_some() {
         return None;
     }
-    let member_reports_live_server = seen.peers.is_token_retired && seen.peers.orphan.is_none();
+    let member_reports_live_server = seen.peers.is_token_retired && seen.peers.orphaned_reporter.is_none();
     if alone::is_restorer(seen) && !member_reports_live_server {
         return None;
     }
@@ -66,7 +68,7 @@ pub(super) fn parks(seen: &Observed, settings: &Settings) -> Option<Plan> {
 
 /// Whether this machine has no cluster, and knows that its token is retired.
 pub(crate) fn is_token_retired(seen: &Observed, settings: &Settings) -> bool {
-    parks(seen, settings).is_some()
+    plan_parking_for_retired_token(seen, settings).is_some()
 }
 
 /// The warning about a retired token on a machine that knows its cluster, where it blocks nothing.
@@ -78,7 +80,7 @@ pub(super) fn warn_of_retired_token(seen: &Observed) -> Option<Why> {
 
 /// Whether this server serves and a majority of servers use its token. The majority keeps a single machine that
 /// got another token by mistake from retiring the right one.
-pub fn is_used_by_most(seen: View<'_>, settings: &Settings) -> bool {
+pub fn is_token_used_by_most_servers(seen: View<'_>, settings: &Settings) -> bool {
     // A server that gossips with this one has the same token.
     let live = seen
         .peers
@@ -114,7 +116,7 @@ mod tests {
         let plan = decide(&seen, &ours);
         assert_eq!((plan.phase, rule(&plan)), (Phase::Parked, "token-retired"));
         assert!(plan.acts.is_empty(), "{:?}", plan.acts);
-        view(&mut seen).orphan = Some([10, 0, 0, 2].into());
+        view(&mut seen).orphaned_reporter = Some([10, 0, 0, 2].into());
         assert_eq!(decide(&seen, &ours).phase, Phase::Parked, "the servers may only be switched off");
         // It was rebooted, and the cluster is unreachable.
         let mut later = alone(&ours);
@@ -150,7 +152,7 @@ mod tests {
         assert_eq!((after.phase, &after.acts), (before.phase, &before.acts));
         assert!(after.why.iter().any(|why| why.rule == Rule::TokenRetired));
 
-        view(&mut seen).orphan = Some([10, 0, 0, 2].into());
+        view(&mut seen).orphaned_reporter = Some([10, 0, 0, 2].into());
         assert!(
             warn_of_retired_token(&seen)
                 .unwrap()

@@ -30,7 +30,7 @@ impl RuleResult {
 }
 
 /// A rule for any machine.
-pub(super) type Check = fn(&Observed, &Settings) -> Option<RuleResult>;
+pub(super) type MachineRule = fn(&Observed, &Settings) -> Option<RuleResult>;
 
 /// The input of a rule on a machine that has a role in a cluster, or is joining one.
 pub(super) struct Case<'a> {
@@ -42,7 +42,7 @@ pub(super) struct Case<'a> {
 
 impl Case<'_> {
     /// Whether k3s runs in this role, or is starting.
-    pub(super) fn runs(&self) -> bool {
+    pub(super) fn is_k3s_running(&self) -> bool {
         self.seen.runs(self.role)
     }
 
@@ -52,7 +52,7 @@ impl Case<'_> {
 }
 
 /// A rule for a machine that has a role or is joining.
-pub(super) type Step = fn(&Case<'_>) -> Option<RuleResult>;
+pub(super) type MemberRule = fn(&Case<'_>) -> Option<RuleResult>;
 
 /// Runs the rules in order until one returns a plan. Also returns the notes of the earlier ones.
 pub(super) fn run_until_plan(answers: impl Iterator<Item = Option<RuleResult>>) -> (Option<Plan>, Vec<Why>) {

@@ -8,7 +8,7 @@
 use super::join::give_up;
 use super::new_settings::{Verdict, judge};
 use super::observed::Observed;
-use super::shared_settings::is_current;
+use super::shared_settings::has_current_revision;
 use crate::config::Settings;
 use crate::config::compared::can_resize;
 use crate::gossip::{Claim, Role, WantedRole};
@@ -16,13 +16,14 @@ use crate::gossip::{Claim, Role, WantedRole};
 pub(crate) fn count_wanted_servers(seen: &Observed, settings: &Settings) -> usize {
     let own = settings.servers;
     let is_too_small_to_resize = !can_resize(own, own);
-    let do_all_agree = seen.live().all(|claim| claim.parameters == seen.shared.hash);
+    let do_all_agree = seen.live().all(|claim| claim.parameters == seen.shared_parameters.hash);
     if is_too_small_to_resize || do_all_agree {
         return own;
     }
 
-    let counted =
-        seen.live_members().filter(|claim| peer_setting_counts(claim) && is_current(seen.view(), claim));
+    let counted = seen
+        .live_members()
+        .filter(|claim| peer_setting_counts(claim) && has_current_revision(seen.view(), claim));
     let numbers = counted.filter_map(|claim| read_servers_setting(seen, claim));
     numbers.chain(own_setting_counts(seen, settings).then_some(own)).max().unwrap_or(own)
 }

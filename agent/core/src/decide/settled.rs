@@ -43,13 +43,13 @@ pub(super) fn moves_data_aside(seen: &Observed) -> Option<RuleResult> {
         next.kept_against = None;
         // The list of voters belongs to the old cluster: this machine may vote again at another address.
         next.voters.clear();
-        next.discarded = next.next_discarded();
+        next.discarded = next.next_discard_number();
         return RuleResult::plan(Plan {
             asks,
             ..commits(Phase::Joining, why(Rule::ProvisionalDiscarded), next)
         });
     }
-    let step = Act::Discard { number: seen.record.next_discarded() };
+    let step = Act::Discard { number: seen.record.next_discard_number() };
     RuleResult::plan(Plan { asks, ..acts(Phase::Joining, why(Rule::Discarding), vec![step], FAST_TICK) })
 }
 

@@ -50,7 +50,7 @@ pub fn explain_missing_settings(seen: View<'_>) -> Option<Why> {
 
 /// Whether a spare has the settings that it needs as a server: it has fully received the last revision whose rollout
 /// has begun.
-pub fn is_current(seen: View<'_>, spare: &Claim) -> bool {
+pub fn has_current_revision(seen: View<'_>, spare: &Claim) -> bool {
     let last_begun_number = |stamp: Option<&Stamp>| match stamp {
         Some(stamp) if stamp.stage == Stage::Proposed => stamp.number.saturating_sub(1),
         Some(stamp) => stamp.number,
@@ -69,14 +69,14 @@ fn is_receiving(revision: Option<&RevisionClaim>) -> bool {
 }
 
 /// Whether both machines run with the same revision, or with none.
-pub(super) fn is_shared_with(seen: View<'_>, other: &Claim) -> bool {
+pub(super) fn has_same_revision_as(seen: View<'_>, other: &Claim) -> bool {
     let is_either_receiving = is_receiving(own_revision(seen)) || is_receiving(revision_of(other));
     own_stamp(seen) == stamp(other) && !is_either_receiving
 }
 
 /// Names the server that this machine's restart waits for. A server waits until the previous server has passed its
 /// trial, because k3s is briefly ready even if its kubelet then rejects an argument. Agents go last.
-pub fn waits_for_servers(seen: View<'_>, role: Role) -> Option<Cow<'static, str>> {
+pub fn explain_wait_for_server(seen: View<'_>, role: Role) -> Option<Cow<'static, str>> {
     let rolling_stamp = own_stamp(seen).filter(|stamp| stamp.stage == Stage::Rolling)?;
     let is_behind = |revision_claim: &RevisionClaim| match revision_claim.progress {
         _ if revision_claim.stamp.as_ref() != Some(rolling_stamp) => true,

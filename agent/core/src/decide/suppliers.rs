@@ -33,7 +33,7 @@ pub struct Supplier {
 pub struct Suppliers {
     pub servers: Vec<Supplier>,
     /// How long to wait for offers before this machine uses its own sources.
-    pub listening_time: Duration,
+    pub offer_timeout: Duration,
 }
 
 /// A file that this machine lacks.
@@ -102,7 +102,7 @@ impl Suppliers {
         } else {
             Duration::ZERO
         };
-        Self { servers, listening_time }
+        Self { servers, offer_timeout: listening_time }
     }
 
     pub fn choose_supply(&self, need: &Need<'_>, waited: Duration) -> Supply {
@@ -118,7 +118,7 @@ impl Suppliers {
             |server: &&Supplier| server.downloads_first && server.shares.fetches.as_deref() == Some(release);
         match self.servers.iter().find(is_awaited) {
             Some(server) => Supply::Wait(format!("waits for {}, which downloads k3s {release}", server.name)),
-            None if waited < self.listening_time => {
+            None if waited < self.offer_timeout => {
                 Supply::Wait(format!("looks for a server with k3s {release}"))
             }
             None => Supply::OwnSources,

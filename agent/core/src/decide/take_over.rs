@@ -19,7 +19,7 @@ pub(in crate::decide) fn is_due(seen: &Observed) -> bool {
 
 /// Why a machine that has the order does not ask for its turn yet. A failure on one server stops all machines.
 pub(in crate::decide) fn explain_wait(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
-    if let Some(next) = admission::waits_to_ask(seen, Operation::TakeOver) {
+    if let Some(next) = admission::find_wait_before_turn_request(seen, Operation::TakeOver) {
         return Some(next);
     }
     if let Known::Unknown(unread) = &seen.heal.adoption.obstacle {
@@ -40,7 +40,7 @@ pub(in crate::decide) fn explain_wait(seen: &Observed, role: Role) -> Option<Cow
 }
 
 /// Why no member is added or removed: a live server is not taken over yet.
-pub(in crate::decide) fn holds_members(seen: &Observed) -> Option<Why> {
+pub(in crate::decide) fn explain_membership_freeze(seen: &Observed) -> Option<Why> {
     let detail = admission::hazard(seen, admission::Hazard::ServerWatched).yes()?.detail.clone();
     let next = "run muster why on that server";
     Some(Why::new(Rule::AdoptionWatching, format!("{detail}, so no machine is added or replaced"), next))

@@ -40,7 +40,7 @@ pub fn asks_neighbours(seen: &Observed, settings: &Settings) -> bool {
     let knows_cluster =
         seen.record.certificate.is_some() || seen.heard().any(|claim| claim.certificate.is_some());
     let could_vote = settings.founders == 1 || seen.live().next().is_some();
-    !knows_cluster && (could_vote || seen.age(seen.watch.started) >= LISTEN_PERIOD)
+    !knows_cluster && (could_vote || seen.age(seen.watch.muster_started_at) >= LISTEN_PERIOD)
 }
 
 /// Whether this machine inspects the external database: it is a server, or may become one.

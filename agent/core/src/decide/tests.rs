@@ -778,12 +778,12 @@ fn the_gate_lets_the_next_era_be_founded_and_the_annulled_one_rest() {
     let mut next = Record::new(&ours.cluster);
     let by = id(1);
     next.open_next_era(Annulment { era: 1, cluster_id: None, by, reason: "gone".into(), restore: None });
-    assert!(GateLedger::of(&next).annulled);
+    assert!(GateLedger::of(&next).is_annulled);
     next.data = Data::Discarding { reason: "annulled".into() };
-    assert!(GateLedger::of(&next).annulled);
+    assert!(GateLedger::of(&next).is_annulled);
     next.data = Data::Provisional { ballot: ballot(1, 1), restores: None };
     let word = GateLedger::of(&next);
-    assert!(word.may_run_provisional && !word.annulled);
+    assert!(word.may_run_provisional && !word.is_annulled);
 }
 
 mod operator;

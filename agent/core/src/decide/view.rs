@@ -56,7 +56,7 @@ impl Observed {
     }
 
     /// Machines of a cluster, and whether they are live.
-    pub(super) fn of_cluster<'a>(
+    pub(super) fn claims_in_cluster<'a>(
         &'a self,
         certificate: &'a Certificate,
     ) -> impl Iterator<Item = (&'a Claim, bool)> {
@@ -75,13 +75,13 @@ impl Observed {
     /// Whether a peer knows the same recovery as this machine. A peer that knows a later one counts only if
     /// this machine has no server data to lose; otherwise the recovery rules must first decide which cluster
     /// is right.
-    pub(super) fn is_current(&self, claim: &Claim) -> bool {
+    pub(super) fn knows_current_recovery(&self, claim: &Claim) -> bool {
         let own = self.record.recovery.as_ref();
         let theirs = claim.recovery.as_ref();
         if recovery_number(own) == recovery_number(theirs) {
             return own.zip(theirs).is_none_or(|(own, theirs)| own.is_same_decision(theirs));
         }
-        recovery_number(theirs) > recovery_number(own) && !self.holds_data()
+        recovery_number(theirs) > recovery_number(own) && !self.has_server_data_to_lose()
     }
 
     /// Whether this machine may join through this peer. `muster fold --into SERVER` moves it to that server's
@@ -98,7 +98,9 @@ impl Observed {
     pub(super) fn find_join_server<'a>(&'a self, certificate: &Certificate) -> Option<&'a Claim> {
         self.live()
             .filter(|claim| {
-                claim.serves() && claim.is_in_cluster(&certificate.cluster_id) && self.is_current(claim)
+                claim.serves()
+                    && claim.is_in_cluster(&certificate.cluster_id)
+                    && self.knows_current_recovery(claim)
             })
             .filter(|claim| self.may_join_through(claim))
             .max_by_key(|claim| {
@@ -125,8 +127,8 @@ impl Observed {
     }
 
     /// Whether a live peer of this name is a server with its data, which would vote if etcd had a quorum.
-    pub(super) fn could_vote(&self, name: &str) -> bool {
-        self.view().could_vote(name)
+    pub(super) fn has_live_voter_named(&self, name: &str) -> bool {
+        self.view().has_live_voter_named(name)
     }
 
     /// Why this server would not vote even if etcd had a quorum.
@@ -206,7 +208,7 @@ impl Observed {
     }
 
     /// Whether an operator is replacing the cluster of `era` with a backup: here, or on a live peer in a later era.
-    pub(super) fn is_restored(&self, era: u64) -> bool {
+    pub(super) fn is_being_restored(&self, era: u64) -> bool {
         let restores = |claim: &Claim| {
             let kind = claim.annulment.as_ref().and_then(|annulment| annulment.restore);
             claim.restores.is_some() || kind == Some(RestoreKind::Alone)
@@ -262,7 +264,7 @@ impl Observed {
     }
 
     /// Whether this machine has server data to lose. A machine that has not joined yet has none.
-    pub(super) fn holds_data(&self) -> bool {
+    pub(super) fn has_server_data_to_lose(&self) -> bool {
         is_server(&self.record) && !self.has_no_cluster_data()
     }
 

@@ -56,7 +56,7 @@ fn list_unrecorded_voters(seen: &Observed) -> impl Iterator<Item = &Claim> {
 
     // No peer is suspected unless the vote is lost.
     let certificate = if vote_lost_at.is_some() { seen.record.certificate.as_ref() } else { None };
-    let claims = certificate.into_iter().flat_map(|certificate| seen.of_cluster(certificate));
+    let claims = certificate.into_iter().flat_map(|certificate| seen.claims_in_cluster(certificate));
     claims.filter_map(move |(claim, live)| {
         let is_unrecorded_voter = if live { began_newer_recovery(claim) } else { died_at_vote_loss(claim) };
         is_unrecorded_voter.then_some(claim)

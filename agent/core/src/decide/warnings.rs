@@ -12,13 +12,13 @@ pub fn of_machine(seen: &Observed) -> impl Iterator<Item = Why> {
     // The census is the last list of all Nodes. Each Node needs a range of the pod network.
     let few_pod_ranges = seen.heal.census.as_ref().and_then(|census| census.warn_of_few_ranges());
     ports
-        .chain(address_shared(seen))
+        .chain(warn_of_shared_address(seen))
         .chain(unsupported_peers(seen))
         .chain(few_pod_ranges)
         .chain(super::group::warn_of_failure(seen))
         .chain(start_hazards)
         .chain(workloads_down(seen))
-        .chain(super::damage::failing_disk(seen))
+        .chain(super::damage::warn_of_failing_disk(seen))
 }
 
 fn unsupported_peers(seen: &Observed) -> Option<Why> {
@@ -39,7 +39,7 @@ fn workloads_down(seen: &Observed) -> Option<Why> {
     Some(Why::new(Rule::WorkloadDown, detail, "repair or delete it. For the cause: kubectl get pods -A"))
 }
 
-pub(super) fn address_shared(seen: &Observed) -> Option<Why> {
+pub(super) fn warn_of_shared_address(seen: &Observed) -> Option<Why> {
     let (first, others) = seen.host.address_shared_with.split_first()?;
     let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
     let detail = format!(

@@ -9,20 +9,20 @@ pub struct Pace {
     /// Timeout of one request.
     pub timeout: Duration,
     /// Pause after the first request while too few peers are known. It doubles each time.
-    pub first: Duration,
+    pub first_pause: Duration,
     /// The longest of those pauses.
-    pub longest: Duration,
+    pub longest_pause: Duration,
     /// Pause once enough peers are live.
-    pub settled: Duration,
+    pub settled_pause: Duration,
 }
 
 impl Pace {
     pub const fn of(timeout_ms: u64, first_ms: u64, longest_secs: u64, settled_secs: u64) -> Self {
         Self {
             timeout: Duration::from_millis(timeout_ms),
-            first: Duration::from_millis(first_ms),
-            longest: Duration::from_secs(longest_secs),
-            settled: Duration::from_secs(settled_secs),
+            first_pause: Duration::from_millis(first_ms),
+            longest_pause: Duration::from_secs(longest_secs),
+            settled_pause: Duration::from_secs(settled_secs),
         }
     }
 }
@@ -34,8 +34,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(600);
 /// random `seed` adds 20% of jitter, so that machines that start together do not ask together. The pause is never
 /// shorter than the source's `retry_after`, up to ten minutes.
 pub fn pause(pace: &Pace, tries: u32, settled: bool, retry_after: Option<Duration>, seed: u64) -> Duration {
-    let doubled = pace.first.saturating_mul(1 << tries.min(16)).min(pace.longest);
-    let base = if settled { pace.settled } else { doubled };
+    let doubled = pace.first_pause.saturating_mul(1 << tries.min(16)).min(pace.longest_pause);
+    let base = if settled { pace.settled_pause } else { doubled };
     let jittered = base.saturating_mul(80 + u32::try_from(seed % 41).unwrap_or(20)) / 100;
     jittered.max(retry_after.unwrap_or_default().min(MAX_PAUSE))
 }
@@ -64,7 +64,7 @@ pub struct PeerCounts {
 /// Whether to search for peers. A node searches if it is alone, sees too few machines to create a cluster, or
 /// sees no majority of the wanted servers or of the machines that were live within the last hour. So two
 /// halves that lost each other meet soon. Two complete groups that have never met do not search, and meet
-/// through the rare requests of `Pace::settled`.
+/// through the rare requests of `Pace::settled_pause`.
 pub fn is_seeking(counts: PeerCounts) -> bool {
     let reachable = counts.live + 1;
     let majority = |of: usize| of / 2 + 1;
@@ -116,7 +116,7 @@ mod tests {
             assert!(!is_seeking(half), "{half:?}");
         }
         for tries in [0, 1, 1_000, u32::MAX] {
-            assert!(pause(&PACE, tries, true, None, 40) <= PACE.settled * 12 / 10);
+            assert!(pause(&PACE, tries, true, None, 40) <= PACE.settled_pause * 12 / 10);
         }
     }
 

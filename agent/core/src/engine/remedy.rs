@@ -28,7 +28,7 @@ pub enum NodeChange<'a> {
     /// Sets its Ready condition to Unknown. A kubelet that runs sets it back.
     MarkReadyUnknown,
     /// Sets or removes Kubernetes's out-of-service taint, which says that the machine is permanently gone.
-    SetGone(bool),
+    SetOutOfService(bool),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,8 +130,8 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         }
         Remedy::MarkSilent { .. } => ops.change_node(&node, NodeChange::MarkReadyUnknown).await,
         Remedy::Free { .. } if node.is_ready() => Outcome::Refused(format!("node {name} is Ready")),
-        Remedy::Free { .. } => ops.change_node(&node, NodeChange::SetGone(true)).await,
-        Remedy::Readmit { .. } => ops.change_node(&node, NodeChange::SetGone(false)).await,
+        Remedy::Free { .. } => ops.change_node(&node, NodeChange::SetOutOfService(true)).await,
+        Remedy::Readmit { .. } => ops.change_node(&node, NodeChange::SetOutOfService(false)).await,
         // Not reached: handled above.
         Remedy::RemoveMember { .. } => Outcome::Refused(format!("there is a Node named {name}")),
     }
@@ -167,7 +167,7 @@ mod tests {
     use std::task::{Context, Poll, Waker};
 
     use super::*;
-    use crate::decide::heal::Held;
+    use crate::decide::heal::VolumeState;
     use crate::founding::testing::id;
     use crate::types::{Datastore, NodeReady};
 
@@ -236,7 +236,7 @@ mod tests {
             server: true,
             deleting,
             addresses: vec![at(3)],
-            held: Held::default(),
+            volume_state: VolumeState::default(),
         })
     }
 
@@ -291,7 +291,14 @@ mod tests {
         let with = |ready| node(false, false).map(|node| NodeSeen { ready: Known::Yes(ready), ..node });
         let silent = || with(NodeReady::Unheard("silent".into()));
         let with_volume = |freed| {
-            silent().map(|node| NodeSeen { held: Held { volumes: true, destroyed: freed, freed }, ..node })
+            silent().map(|node| NodeSeen {
+                volume_state: VolumeState {
+                    has_volumes: true,
+                    is_declared_destroyed: freed,
+                    is_freed: freed,
+                },
+                ..node
+            })
         };
         // Columns: remedy, its Node, whether it was drained, expected steps.
         let cases: &[(Remedy, Known<NodeSeen>, bool, &[&str])] = &[

@@ -29,7 +29,7 @@ pub struct Condition {
     /// The backups on its disk. `None` if it keeps none.
     pub backups: Option<BackupClaim>,
     /// The instances whose state must be looked up in the cloud.
-    pub missed_instances: Vec<Instance>,
+    pub instances_to_look_up: Vec<Instance>,
     /// The PVCs whose only copy is on a node's own disk, by that node. `None` unless this server has listed them.
     pub local_pvcs: Option<BTreeMap<String, Vec<String>>>,
 }
@@ -55,7 +55,7 @@ pub struct RevisionSeen {
     /// agreed to the restart of k3s.
     pub is_restart_ordered: bool,
     /// Whether k3s is unhealthy, and restarts at once, outside the rolling restart, for settings that may cure it.
-    pub runs_failed_settings: bool,
+    pub must_restart_now: bool,
 }
 
 /// A point on the way into the cluster, or out of it.

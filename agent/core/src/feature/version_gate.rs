@@ -176,7 +176,7 @@ mod tests {
     #[test]
     fn an_unknown_version_is_not_a_new_one() {
         let mut seen = with_peer(Role::Server, Some("0.8.0"));
-        seen.watch.started = seen.now;
+        seen.watch.muster_started_at = seen.now;
         seen.node.generation = 2;
         assert_eq!(ask(&seen), [true, false], "workers may not have polled yet");
 

@@ -61,7 +61,7 @@ pub trait Core {
     fn members(&self) -> &[MemberSeen];
     fn is_voter(&self, id: &NodeId) -> Option<bool>;
     /// Whether a peer and this machine agree on the latest recovery.
-    fn is_current(&self, claim: &Claim) -> bool;
+    fn knows_current_recovery(&self, claim: &Claim) -> bool;
     fn silent_for(&self, claim: &Claim) -> Duration;
     /// A server that can admit a newcomer.
     fn find_join_server(&self) -> Option<&Claim>;
@@ -147,7 +147,8 @@ impl<'a, F> View<'a, F> {
     /// The other live servers of this machine's cluster.
     pub fn other_servers(&self) -> impl Iterator<Item = &'a Claim> + use<'a, F> {
         let core = self.core;
-        self.live_members().filter(move |claim| claim.role == Role::Server && core.is_current(claim))
+        self.live_members()
+            .filter(move |claim| claim.role == Role::Server && core.knows_current_recovery(claim))
     }
 
     /// The other live servers and agents. Those with a worker token are left out, because they must not be able to
@@ -158,7 +159,7 @@ impl<'a, F> View<'a, F> {
     }
 
     /// Whether a live peer with this name is a server that would vote if it had a quorum.
-    pub fn could_vote(&self, name: &str) -> bool {
+    pub fn has_live_voter_named(&self, name: &str) -> bool {
         self.live().any(|claim| claim.name == name && claim.could_vote())
     }
 

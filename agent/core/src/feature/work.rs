@@ -23,7 +23,7 @@ pub struct Situation<'a> {
 pub struct Work<S> {
     pub steps: Vec<S>,
     pub why: Vec<Why>,
-    pub saves: Option<Saved>,
+    pub ledger_change: Option<Saved>,
     /// Whether the next tick must come within a second.
     pub is_urgent: bool,
 }
@@ -36,10 +36,10 @@ impl<S> Default for Work<S> {
 
 impl<S> Work<S> {
     pub fn of(steps: impl IntoIterator<Item = S>) -> Self {
-        Self { steps: steps.into_iter().collect(), why: Vec::new(), saves: None, is_urgent: false }
+        Self { steps: steps.into_iter().collect(), why: Vec::new(), ledger_change: None, is_urgent: false }
     }
 
-    pub fn explained(mut self, why: impl IntoIterator<Item = Why>) -> Self {
+    pub fn with_reasons(mut self, why: impl IntoIterator<Item = Why>) -> Self {
         self.why.extend(why);
         self
     }

@@ -57,7 +57,7 @@ pub struct Register {
 
 impl Register {
     /// The certificate of the latest vote.
-    pub fn voted(&self) -> Option<&Certificate> {
+    pub fn voted_certificate(&self) -> Option<&Certificate> {
         self.accepted.as_ref().map(|vote| &*vote.certificate)
     }
 }

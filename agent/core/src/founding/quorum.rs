@@ -23,7 +23,7 @@ pub fn voter_limit_for(quorum: usize) -> usize {
 }
 
 /// Votes that a certificate needs if this many identities may vote, so that any two quorums overlap.
-pub const fn votes_among(identities: usize) -> usize {
+pub const fn majority_of(identities: usize) -> usize {
     identities / 2 + 1
 }
 
@@ -34,7 +34,7 @@ const REPLACEABLE_FOUNDERS: usize = 2;
 /// Votes that a certificate needs if the settings list the founders. A wiped machine votes again as a new
 /// identity, so the majority allows for extra identities. It never exceeds the number of listed machines.
 pub const fn votes_for_listed_founders(listed: usize) -> usize {
-    let votes = votes_among(listed + REPLACEABLE_FOUNDERS);
+    let votes = majority_of(listed + REPLACEABLE_FOUNDERS);
     if votes < listed { votes } else { listed }
 }
 
@@ -134,7 +134,7 @@ mod tests {
             );
         }
         for machines in 1..=500 {
-            assert!(machines <= voter_limit_for(votes_among(machines)), "{machines}");
+            assert!(machines <= voter_limit_for(majority_of(machines)), "{machines}");
         }
     }
 

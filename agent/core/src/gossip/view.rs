@@ -100,7 +100,7 @@ pub struct PeerView {
     /// Whether a member of the cluster reports that this machine's token is retired.
     pub is_token_retired: bool,
     /// The address of a member that reports the token as retired. Set only if no such member knows a live server.
-    pub orphan: Option<std::net::IpAddr>,
+    pub orphaned_reporter: Option<std::net::IpAddr>,
     /// The identities that `muster remove` has revoked, as far as this machine knows. See [`Self::revoke`].
     pub removed: BTreeSet<NodeId>,
     /// Whether this machine has not read its own record of removals, so that `removed` may lack some.

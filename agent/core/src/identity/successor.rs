@@ -101,7 +101,7 @@ pub fn next_with_passwords(token: &Secret, mut random: [u8; 32]) -> Option<Secre
 }
 
 /// Whether the next rotation drops an age, so that the backups of that age can no longer be decrypted.
-pub fn is_full(token: &Secret) -> bool {
+pub fn is_at_length_limit(token: &Secret) -> bool {
     token.expose().len() + DIGITS + 1 > LONGEST
 }
 
@@ -177,7 +177,7 @@ mod tests {
             assert_eq!(first_token(&now), one);
             assert!(is_older(&last, &now), "year {year}");
             assert_eq!(
-                is_full(&last),
+                is_at_length_limit(&last),
                 token_history(&now).len() == token_history(&last).len(),
                 "year {year}"
             );

@@ -23,7 +23,7 @@ pub struct DamageSeen {
     /// The first file that could not be read. It counts neither as intact nor as damaged.
     pub unread: Option<Unread>,
     /// Whether etcd's log is unverified. A truncated log looks intact until it is compared with etcd's database.
-    pub is_log_in_doubt: bool,
+    pub is_log_unverified: bool,
     /// The repairs of the last hour in this boot.
     pub recent_repairs: usize,
     /// How often this machine was damaged in the last week.
@@ -33,7 +33,7 @@ pub struct DamageSeen {
     /// Whether the file system of k3s's data is read-only.
     pub is_read_only: bool,
     /// Whether a repair waits for the pods to stop, or cleans up after them.
-    pub is_ending_pods: bool,
+    pub is_stopping_pods: bool,
     /// Why the last repair that stops the pods has failed.
     pub repair_failure: Option<String>,
     /// The size of etcd's database.
@@ -59,7 +59,7 @@ impl DamageSeen {
     /// Whether a repair must not move damaged files aside, because etcd is or may be damaged as well. k3s could
     /// restore files such as its certificate authorities only from etcd.
     pub fn must_keep_files(&self) -> bool {
-        let etcd_may_be_unreadable = self.is_log_in_doubt && self.unread.is_some();
+        let etcd_may_be_unreadable = self.is_log_unverified && self.unread.is_some();
         self.find_damaged_etcd_file().is_some() || etcd_may_be_unreadable
     }
 }

@@ -20,7 +20,7 @@ pub enum ForeignKind {
 
 /// A file that Muster did not write, and that affects which cluster k3s is in.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Foreign {
+pub struct ForeignConfigFile {
     pub kind: ForeignKind,
     pub path: PathBuf,
     /// The keys or variables, without their values.
@@ -100,7 +100,7 @@ pub struct ConfigFile {
     pub inline_token: bool,
     pub cluster_reset: bool,
     /// An argument for etcd or the API that decides which cluster the node is in, with its key.
-    pub argument: Option<String>,
+    pub cluster_deciding_argument: Option<String>,
     /// The datastore: an external database if `datastore-endpoint` is set.
     pub datastore: Datastore,
     pub data_dir: Option<PathBuf>,

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::facts::Foreign;
+use super::facts::ForeignConfigFile;
 use crate::types::{CaHash, Rule, Unread, Why, plain};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,7 +14,7 @@ pub enum K3sFault {
     /// A file that k3s cannot parse.
     Unreadable(Unread),
     /// An operator's file that sets keys which only Muster may set.
-    Foreign(Foreign),
+    Foreign(ForeignConfigFile),
     /// The kubelet waits for a network plug-in, and k3s brings none.
     NoNetworkPlugin,
 }

@@ -1,6 +1,6 @@
 //! The input of the gate: facts from the ledger and from k3s's files. The decision is in `decide/gate.rs`.
 
-use super::facts::{DiskFacts, Foreign, MissingMount};
+use super::facts::{DiskFacts, ForeignConfigFile, MissingMount};
 use super::{ConfigFile, K3sRole, TokenFile};
 use crate::ledger::{Data, Record, RecoveryStep};
 use crate::types::{Adoption, CaHash, Known};
@@ -9,13 +9,13 @@ use crate::types::{Adoption, CaHash, Known};
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct GateLedger {
     /// The CA hash from the cluster's birth certificate, if this node knows one.
-    pub certificate: Option<CaHash>,
+    pub ca_hash: Option<CaHash>,
     /// True from before the first start of a provisional cluster until that cluster is approved or discarded.
     pub may_run_provisional: bool,
     /// The node has been seen as a member of the certificate's cluster.
-    pub member: bool,
+    pub is_member: bool,
     /// The cluster was annulled, and no later one is known.
-    pub annulled: bool,
+    pub is_annulled: bool,
     pub role: Option<K3sRole>,
     /// Why a recovery of the cluster keeps k3s from starting as a server here.
     pub recovery_obstacle: Option<String>,
@@ -43,12 +43,12 @@ impl GateLedger {
         Self {
             recovery_obstacle,
             adoption: record.adoption.clone(),
-            certificate: record.certificate.as_ref().map(|certificate| certificate.ca_hash.clone()),
+            ca_hash: record.certificate.as_ref().map(|certificate| certificate.ca_hash.clone()),
             may_run_provisional: matches!(record.data, Data::Provisional { .. }),
-            member: record.is_member(),
+            is_member: record.is_member(),
             // An annulment does not block a provisional cluster, which belongs to the next era. That cluster cannot
             // have the annulled cluster's data, which was marked for discarding when the new era began.
-            annulled: record.certificate.is_none()
+            is_annulled: record.certificate.is_none()
                 && record.annulment.is_some()
                 && !matches!(record.data, Data::Provisional { .. }),
             role,
@@ -66,7 +66,7 @@ pub struct GateFacts {
     pub token: Known<TokenFile>,
     pub disk: DiskFacts,
     /// Other files that k3s or its unit would read.
-    pub foreign: Known<Vec<Foreign>>,
+    pub foreign: Known<Vec<ForeignConfigFile>>,
     /// Whether Muster has confirmed that the external database is the right one.
     pub database_is_right: bool,
     pub missing_mount: Option<MissingMount>,

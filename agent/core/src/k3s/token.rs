@@ -94,7 +94,7 @@ impl TokenFile {
     }
 
     /// Maps the pinned CA hash, which only the full form has.
-    pub fn with_ca(mut self, map: impl FnOnce(CaHash) -> CaHash) -> Self {
+    pub fn map_ca(mut self, map: impl FnOnce(CaHash) -> CaHash) -> Self {
         if let TokenForm::Full { ca, user } = self.form {
             self.form = TokenForm::Full { ca: map(ca), user };
         }

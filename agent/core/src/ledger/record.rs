@@ -335,7 +335,7 @@ impl Record {
     }
 
     /// The number of the next directory for discarded data.
-    pub fn next_discarded(&self) -> u64 {
+    pub fn next_discard_number(&self) -> u64 {
         self.discarded.saturating_add(1)
     }
 

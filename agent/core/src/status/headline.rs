@@ -54,7 +54,10 @@ fn describe_state(status: &Status) -> String {
             }
         }
         _ if status.certificate.is_none() => {
-            format!("There is no cluster here yet: {}", awaited_founders(status).as_deref().unwrap_or(detail))
+            format!(
+                "There is no cluster here yet: {}",
+                describe_awaited_founders(status).as_deref().unwrap_or(detail)
+            )
         }
         Phase::Founding => format!("The cluster is starting: {detail}"),
         _ => format!("{name} is joining the cluster: {detail}"),
@@ -65,7 +68,7 @@ fn describe_state(status: &Status) -> String {
 const START_GRACE_SECONDS: f64 = 300.0;
 
 /// Names the listed founders that are missing, if they are probably just not started.
-pub fn awaited_founders(status: &Status) -> Option<String> {
+pub fn describe_awaited_founders(status: &Status) -> Option<String> {
     let waits = status.why.first()?.has_any_rule(&[Rule::NoPeerAnswers, Rule::WaitingForFounders]);
     // `dropped_unopened` counts messages that cannot be decrypted. They come from a machine with another token.
     let looks_like_fault = status.since_seconds >= START_GRACE_SECONDS || status.gossip.dropped_unopened > 0;
@@ -269,7 +272,7 @@ impl<'a> ClusterSummary<'a> {
 }
 
 /// The verb for the servers' work: they vote in etcd, or serve from an external database.
-pub fn serves_how(status: &Status, servers: usize) -> &'static str {
+pub fn describe_serving_verb(status: &Status, servers: usize) -> &'static str {
     match (status.vitals.datastore.is_some(), servers) {
         (false, 1) => "votes",
         (false, _) => "vote",

@@ -32,7 +32,7 @@ impl Timeline {
     }
 
     /// Records the phase of a tick. Returns true if it changed.
-    pub fn note(&mut self, now: Instant, phase: Phase) -> bool {
+    pub fn record_phase(&mut self, now: Instant, phase: Phase) -> bool {
         if self.entered.last().is_some_and(|(last, _)| *last == phase) {
             return false;
         }

@@ -61,7 +61,7 @@ impl Api {
             secrets: &request.secret_headers,
             body: request.body.clone(),
             timeout: if is_metadata_request { METADATA_REQUEST_TIMEOUT } else { REQUEST_TIMEOUT },
-            most_bytes: MAX_RESPONSE_BYTES,
+            max_body_bytes: MAX_RESPONSE_BYTES,
         };
         self.web.call(&call).await.map_err(|error| Failure::new(format!("{}: {error}", request.what)))
     }

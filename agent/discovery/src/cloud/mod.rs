@@ -256,7 +256,12 @@ impl Source for Cloud {
         // The pause between lookups stays short, because a termination notice may come only 30 s ahead. `ListState`
         // limits the calls to the API separately.
         let longest = Duration::from_secs(10);
-        let pace = Pace { timeout: LOOKUP_TIMEOUT, first: Duration::from_secs(2), longest, settled: longest };
+        let pace = Pace {
+            timeout: LOOKUP_TIMEOUT,
+            first_pause: Duration::from_secs(2),
+            longest_pause: longest,
+            settled_pause: longest,
+        };
         SourceKind { name: self.settings.kind.config_name(), origin: Origin::Cloud, pace }
     }
 

@@ -169,7 +169,7 @@ proptest! {
     #[test]
     fn a_pass_meets_every_address_once_in_an_order_of_its_own(dice: u64, prefix in 20_u8..=32, other in 22_u8..=31) {
         let networks = vec![network("10.0.0.0", prefix), network("10.9.0.0", other)];
-        let total: u64 = networks.iter().map(|network| network.hosts()).sum();
+        let total: u64 = networks.iter().map(|network| network.host_count()).sum();
         let met: Vec<Ipv4Addr> = SweepOrder::over(networks.clone(), dice).collect();
         prop_assert_eq!(met.len() as u64, total);
         let distinct: BTreeSet<_> = met.iter().collect();
@@ -183,7 +183,7 @@ fn the_usual_pace_goes_over_a_24_in_a_second_and_over_a_20_in_ten() {
     // The default of discovery.sweep.rate.
     let rate = 450.0;
     for (prefix, seconds) in [(24, 1.0), (20, 10.0)] {
-        let hosts = network("10.0.0.0", prefix).hosts() as f64;
+        let hosts = network("10.0.0.0", prefix).host_count() as f64;
         assert!(hosts / rate + ANSWER_TIMEOUT.as_secs_f64() < seconds, "/{prefix}");
     }
 }

@@ -45,7 +45,7 @@ impl Feature for AddOns {
 /// The circumstances that the steps depend on. When they change, the cluster is read again.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Preconditions {
-    pub setting: Spreading,
+    pub spreading: Spreading,
     /// `healing.fast-failover`.
     pub fast_failover: Option<bool>,
     /// Whether the cluster existed before Muster managed it.
@@ -60,7 +60,7 @@ pub struct Preconditions {
 /// `None` unless this server holds the healer's Lease.
 pub fn find_preconditions(seen: View<'_, AddOns>, settings: &Settings) -> Option<Preconditions> {
     seen.manages_objects().then(|| Preconditions {
-        setting: settings.healing.spreading,
+        spreading: settings.healing.spreading,
         fast_failover: settings.healing.fast_failover,
         was_adopted: seen.record.adoption.is_some(),
         may_change_pods: seen.core.waits(Operation::Heal).is_none(),
@@ -170,7 +170,10 @@ impl AddOnSeen {
         } else if self.is_rolling_out && self.has_room_for(2) {
             None
         } else {
-            Some(AddOnStep::Release { add_on: self.add_on, scales_down: self.is_doubled_by_muster() })
+            Some(AddOnStep::RemoveConfiguration {
+                add_on: self.add_on,
+                scales_down: self.is_doubled_by_muster(),
+            })
         }
     }
 
@@ -207,8 +210,8 @@ impl Spreader {
             return vec![AddOnStep::MarkAsNew];
         }
 
-        let wants_two_pods =
-            preconditions.setting == Spreading::On || (preconditions.setting == Spreading::Auto && is_new);
+        let wants_two_pods = preconditions.spreading == Spreading::On
+            || (preconditions.spreading == Spreading::Auto && is_new);
         let wants_short_pings = preconditions.fast_failover.unwrap_or(cluster.is_marked_for_failover);
         let choose = |seen: &AddOnSeen| {
             let step = self.choose_step(preconditions, wants_two_pods, seen);
@@ -223,10 +226,10 @@ impl Spreader {
         let mut steps = Vec::from_iter(cluster.stray_budgets.iter().copied().map(AddOnStep::RemoveBudget));
         steps.extend(cluster.add_ons.iter().filter_map(choose));
 
-        let uses_values =
-            steps.contains(&AddOnStep::Double(AddOn::Traefik)) || steps.contains(&AddOnStep::MoveValues);
+        let uses_values = steps.contains(&AddOnStep::AddSecondPod(AddOn::Traefik))
+            || steps.contains(&AddOnStep::MoveValues);
         if cluster.has_stray_values && !uses_values {
-            steps.push(AddOnStep::Release { add_on: AddOn::Traefik, scales_down: false });
+            steps.push(AddOnStep::RemoveConfiguration { add_on: AddOn::Traefik, scales_down: false });
         }
         steps
     }
@@ -248,7 +251,7 @@ impl Spreader {
         }
         // Remove Muster's values even during a pause, because a user's values (ACME, say) may not work with two pods.
         if seen.author == Author::Both {
-            return Some(AddOnStep::Release { add_on, scales_down: false });
+            return Some(AddOnStep::RemoveConfiguration { add_on, scales_down: false });
         }
         if !preconditions.may_change_pods {
             return None;
@@ -261,7 +264,7 @@ impl Spreader {
             return Some(AddOnStep::MoveValues);
         }
         if seen.has_k3s_defaults() {
-            return seen.has_room_for(2).then_some(AddOnStep::Double(add_on));
+            return seen.has_room_for(2).then_some(AddOnStep::AddSecondPod(add_on));
         }
         if preconditions.is_draining || !seen.is_doubled_by_muster() {
             return None;

@@ -19,7 +19,7 @@ const NEW_CLUSTER: Write = Write {
     purpose: Purpose {
         why: "It marks a cluster whose add-ons get two pods by default",
         stopped_by: "",
-        undone: "Remove the annotation",
+        how_to_undo: "Remove the annotation",
     },
 };
 
@@ -34,7 +34,7 @@ const SECOND_POD: Write = Write {
     purpose: Purpose {
         why: "CoreDNS and Traefik get two pods on different machines, and a pause before they stop",
         stopped_by: "`healing.spread-add-ons = \"off\"`",
-        undone: "By that setting, or by values of your own for Traefik",
+        how_to_undo: "By that setting, or by values of your own for Traefik",
     },
 };
 
@@ -43,7 +43,7 @@ const OLD_VALUES: Write = Write {
     purpose: Purpose {
         why: "Older releases kept Muster's values there",
         stopped_by: "Any change that you have made to it",
-        undone: "The values move to the Secret above",
+        how_to_undo: "The values move to the Secret above",
     },
 };
 
@@ -55,7 +55,7 @@ const SHORT_PINGS: Write = Write {
     purpose: Purpose {
         why: "Two variables make CoreDNS and Traefik leave a dead API server within seconds",
         stopped_by: "`healing.fast-failover = \"off\"`",
-        undone: "By that setting. A Deployment that you take over stays as it is",
+        how_to_undo: "By that setting. A Deployment that you take over stays as it is",
     },
 };
 
@@ -80,13 +80,13 @@ pub enum AddOnStep {
     /// Annotates `kube-system`, so that the cluster gets two pods by default.
     MarkAsNew,
     /// Gives the add-on a second pod, and a delay before a pod stops.
-    Double(AddOn),
+    AddSecondPod(AddOn),
     /// Moves an older Muster's Helm values for Traefik from the user's HelmChartConfig to a Secret. No pod restarts.
     MoveValues,
     /// Removes CoreDNS's delay before a stop. That replaces its pods, so it is done while there are still two.
     RemoveStopDelay,
     /// Removes Muster's configuration. `scales_down` is false if a user has chosen the number of replicas since.
-    Release {
+    RemoveConfiguration {
         add_on: AddOn,
         scales_down: bool,
     },
@@ -108,10 +108,10 @@ impl AddOnStep {
     fn describe(&self) -> Option<LogEntry> {
         let (add_on, detail) = match self {
             Self::MarkAsNew => return None,
-            Self::Double(add_on) => (*add_on, "give it a second pod"),
+            Self::AddSecondPod(add_on) => (*add_on, "give it a second pod"),
             Self::MoveValues => (AddOn::Traefik, "move Muster's values out of the place for yours"),
             Self::RemoveStopDelay => (AddOn::CoreDns, "remove the pause before its pods stop"),
-            Self::Release { add_on, .. } => (*add_on, "remove Muster's configuration"),
+            Self::RemoveConfiguration { add_on, .. } => (*add_on, "remove Muster's configuration"),
             Self::SetPings { add_on, are_short: true } => {
                 (*add_on, "make it notice a dead API server sooner")
             }
@@ -128,13 +128,16 @@ impl Step for AddOnStep {
     fn declare(&self) -> Declaration {
         // Only the steps that may start or stop pods need admission.
         let admission = match self {
-            Self::Double(_)
+            Self::AddSecondPod(_)
             | Self::MoveValues
             | Self::RemoveStopDelay
             | Self::SetPings { .. }
             | Self::Move { .. }
-            | Self::Release { scales_down: true, .. } => Some(Operation::Heal),
-            Self::MarkAsNew | Self::AddBudget(_) | Self::RemoveBudget(_) | Self::Release { .. } => None,
+            | Self::RemoveConfiguration { scales_down: true, .. } => Some(Operation::Heal),
+            Self::MarkAsNew
+            | Self::AddBudget(_)
+            | Self::RemoveBudget(_)
+            | Self::RemoveConfiguration { .. } => None,
         };
         let writes: &[Write] = match self {
             Self::MarkAsNew => &[NEW_CLUSTER],

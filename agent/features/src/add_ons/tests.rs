@@ -5,7 +5,7 @@ use super::*;
 use crate::testing::{heal_of, healer, settings, view_of};
 
 fn mandate(setting: Spreading) -> Preconditions {
-    Preconditions { setting, may_change_pods: true, ..Preconditions::default() }
+    Preconditions { spreading: setting, may_change_pods: true, ..Preconditions::default() }
 }
 
 fn names(machines: &str) -> Vec<String> {
@@ -85,7 +85,7 @@ fn a_new_cluster_gets_the_pings_after_the_second_pod() {
 #[test]
 fn a_new_cluster_gets_a_second_pod_with_its_second_machine() {
     assert_eq!(steps_for(as_deployed("a")), []);
-    assert_eq!(steps_for(as_deployed("a b")), [AddOnStep::Double(CoreDns)]);
+    assert_eq!(steps_for(as_deployed("a b")), [AddOnStep::AddSecondPod(CoreDns)]);
     assert_eq!(
         steps_for(AddOnSeen { has_budget: false, ..doubled("a b", "a b") }),
         [AddOnStep::AddBudget(CoreDns)]
@@ -103,7 +103,7 @@ fn an_existing_or_adopted_cluster_needs_the_setting() {
     assert_eq!(spreader.list_steps(&mandate(Spreading::Auto), &young), [AddOnStep::MarkAsNew]);
     assert_eq!(spreader.list_steps(&adopted, &young), []);
     assert_eq!(spreader.list_steps(&mandate(Spreading::Auto), &old), []);
-    assert_eq!(spreader.list_steps(&mandate(Spreading::On), &old), [AddOnStep::Double(CoreDns)]);
+    assert_eq!(spreader.list_steps(&mandate(Spreading::On), &old), [AddOnStep::AddSecondPod(CoreDns)]);
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn musters_values_make_way_for_a_users() {
 
     let paused = Preconditions { may_change_pods: false, ..mandate(Spreading::Auto) };
     let steps = Spreader::default().list_steps(&paused, &new_cluster(traefik(Author::Both, false)));
-    assert_eq!(steps, [AddOnStep::Release { add_on: Traefik, scales_down: false }]);
+    assert_eq!(steps, [AddOnStep::RemoveConfiguration { add_on: Traefik, scales_down: false }]);
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn pods_on_one_machine_are_separated_once_for_each_set_of_machines() {
 #[test]
 fn switching_it_off_takes_back_only_musters_own_changes() {
     let steps_when_off = |seen| Spreader::default().list_steps(&mandate(Spreading::Off), &new_cluster(seen));
-    let released = |scales_down| [AddOnStep::Release { add_on: CoreDns, scales_down }];
+    let released = |scales_down| [AddOnStep::RemoveConfiguration { add_on: CoreDns, scales_down }];
     let ours = AddOnSeen { has_budget: false, ..doubled("a b", "a b") };
 
     assert_eq!(steps_when_off(doubled("a b", "a b")), [AddOnStep::RemoveBudget(CoreDns)]);
@@ -198,8 +198,10 @@ fn switching_it_off_takes_back_only_musters_own_changes() {
 #[test]
 fn musters_objects_go_when_their_add_on_is_no_longer_k3ss() {
     let left = ClusterSeen { stray_budgets: vec![CoreDns], has_stray_values: true, ..ClusterSeen::default() };
-    let removal =
-        [AddOnStep::RemoveBudget(CoreDns), AddOnStep::Release { add_on: Traefik, scales_down: false }];
+    let removal = [
+        AddOnStep::RemoveBudget(CoreDns),
+        AddOnStep::RemoveConfiguration { add_on: Traefik, scales_down: false },
+    ];
 
     for setting in [Spreading::Auto, Spreading::On, Spreading::Off] {
         assert_eq!(Spreader::default().list_steps(&mandate(setting), &left), removal);
@@ -212,6 +214,9 @@ fn the_values_of_an_interrupted_step_stay_only_while_it_is_wanted() {
     let cluster = ClusterSeen { has_stray_values: true, ..new_cluster(traefik) };
     let steps = |setting| Spreader::default().list_steps(&mandate(setting), &cluster);
 
-    assert_eq!(steps(Spreading::On), [AddOnStep::Double(Traefik)]);
-    assert_eq!(steps(Spreading::Off), [AddOnStep::Release { add_on: Traefik, scales_down: false }]);
+    assert_eq!(steps(Spreading::On), [AddOnStep::AddSecondPod(Traefik)]);
+    assert_eq!(
+        steps(Spreading::Off),
+        [AddOnStep::RemoveConfiguration { add_on: Traefik, scales_down: false }]
+    );
 }

@@ -215,7 +215,7 @@ impl Election {
         }
 
         self.is_unreachable = self.judge_unreachable();
-        self.neighbours.follow_checks(now, is_held && self.is_reached() == Some(true));
+        self.neighbours.follow_reachability(now, is_held && self.is_reached() == Some(true));
 
         let advert = self.advert();
         let is_due = now >= self.next_advert_at || self.last_advert.as_ref() != Some(&advert);
@@ -227,7 +227,7 @@ impl Election {
         Output {
             advert: is_due.then_some(advert),
             // The holder makes no check, because its own kernel would answer it.
-            check: if is_held { None } else { self.monitor.take_check(now, self.peers.is_judge()) },
+            check: if is_held { None } else { self.monitor.start_due_check(now, self.peers.is_judge()) },
             sends_probe: self.neighbours.take_probe(now, self.probe_interval()),
             announced_mac: self.take_announcement(),
         }
@@ -322,7 +322,7 @@ impl Election {
             // answered a check, because ARP alone may name a dead machine.
             Holder::Unadvertised(mac) => {
                 let mac = self.neighbours.rival().or(mac)?;
-                if !self.monitor.is_answered() || self.neighbours.is_router(mac) {
+                if !self.monitor.was_last_check_answered() || self.neighbours.is_router(mac) {
                     return None;
                 }
                 let previous = self.neighbours.note_holder(mac)?;
@@ -379,7 +379,7 @@ impl Election {
             // A peer's ARP is ignored, because its adverts say whether it has the address.
             Heard::InUse(mac) if self.peers.has_mac(mac) => {}
             // A router with proxy ARP answers for any address.
-            Heard::InUse(mac) if self.neighbours.is_router(mac) => self.monitor.suggest_mac(mac),
+            Heard::InUse(mac) if self.neighbours.is_router(mac) => self.monitor.set_mac_if_unknown(mac),
             Heard::InUse(mac) if self.is_held || matches!(self.state, State::Deferring { .. }) => {
                 self.neighbours.note_rival(now, mac);
             }

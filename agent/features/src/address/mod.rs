@@ -184,7 +184,7 @@ fn judge_fitness(seen: View<'_, Address>, settings: &Settings) -> Fitness {
     Fitness {
         is_working_balancer: false,
         is_web_open: seen.own.traffic.is_web_open,
-        is_staying: traffic::stays(seen),
+        is_staying: traffic::is_staying_in_service(seen),
         runs_k3s: matches!(unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting) | Known::Unknown(_)),
         has_api: seen.core.serves(),
     }

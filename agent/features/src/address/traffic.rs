@@ -30,7 +30,7 @@ pub fn judge_web_traffic(seen: View<'_, Address>) -> WebTraffic {
     let Some(role) = role else { return WebTraffic::Refused };
     let unit = if role == Role::Server { &seen.k3s.server_unit } else { &seen.k3s.agent_unit };
     let k3s_may_run = matches!(unit, Known::Yes(UnitSeen::Active) | Known::Unknown(_));
-    if k3s_may_run && stays(seen) { WebTraffic::Accepted } else { WebTraffic::Refused }
+    if k3s_may_run && is_staying_in_service(seen) { WebTraffic::Accepted } else { WebTraffic::Refused }
 }
 
 /// Whether a leaving agent still waits for its load balancer to notice, unless its termination is imminent.
@@ -40,7 +40,7 @@ pub(super) fn waits_for_balancer(seen: View<'_, Address>) -> bool {
     seen.own.traffic.is_balanced && is_draining && !seen.core.is_short_of_time()
 }
 
-pub(super) fn stays(seen: View<'_, Address>) -> bool {
+pub(super) fn is_staying_in_service(seen: View<'_, Address>) -> bool {
     !seen.own.traffic.is_stopping && !is_on_way_out(seen)
 }
 

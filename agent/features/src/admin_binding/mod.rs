@@ -5,7 +5,7 @@
 //! again after a token rotation, a restore or an accidental deletion.
 
 use muster_core::config::Settings;
-use muster_core::decide::is_used_by_most;
+use muster_core::decide::is_token_used_by_most_servers;
 use muster_core::feature::{Declaration, Feature, Guard, LogEntry, Retry, Situation, Step, View, Work};
 use muster_core::footprint::Verb::{Create, Delete};
 use muster_core::footprint::{Purpose, Write, whole};
@@ -17,7 +17,7 @@ const WRITES: &[Write] = &[Write {
     purpose: Purpose {
         why: "It gives all rights to the administrators' kubeconfigs of the current token",
         stopped_by: "",
-        undone: "Delete it after Muster has gone. Those kubeconfigs then lose their rights",
+        how_to_undo: "Delete it after Muster has gone. Those kubeconfigs then lose their rights",
     },
 }];
 
@@ -88,7 +88,7 @@ fn find_step(seen: View<'_, AdminBinding>, settings: &Settings) -> Option<Bindin
 
     // Replace the binding only if a majority of the servers, and all live ones, use this token. Otherwise a server
     // that was off during a rotation would bring the old group back.
-    let is_token_agreed = is_used_by_most(seen.shared(), settings)
+    let is_token_agreed = is_token_used_by_most_servers(seen.shared(), settings)
         && seen.other_servers().all(|claim| claim.token.uses == seen.own.token_id);
     match &seen.own.bound {
         BoundSubject::Unknown => None,

@@ -71,7 +71,7 @@ pub struct BackupCauses {
     /// The cause. If k3s has logged an error that no retry cures, also the rule that has the advice for it.
     pub not_made: Option<(String, Option<Rule>)>,
     pub not_uploaded: Option<String>,
-    pub not_restored: Option<String>,
+    pub test_failure: Option<String>,
 }
 
 impl BackupsSeen {
@@ -87,6 +87,6 @@ impl BackupsSeen {
 
         self.tested_unix = Some(now_unix);
         self.has_test_failed = failure.is_some();
-        self.causes.not_restored = if was_starved && !follows_failure { None } else { failure };
+        self.causes.test_failure = if was_starved && !follows_failure { None } else { failure };
     }
 }

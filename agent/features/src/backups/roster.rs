@@ -60,8 +60,9 @@ pub fn build_roster(seen: View<'_>, settings: &Settings) -> Option<Roster> {
 fn instances_named<'a>(seen: View<'a>, name: &str) -> Vec<&'a Instance> {
     let instance_of_node = seen.find_node(name).and_then(|node| node.instance.as_ref());
     // An unreachable machine's claim counts only if no live server has taken its name.
-    let claims =
-        seen.claims().filter(|(claim, is_live)| claim.name == name && (*is_live || !seen.could_vote(name)));
+    let claims = seen
+        .claims()
+        .filter(|(claim, is_live)| claim.name == name && (*is_live || !seen.has_live_voter_named(name)));
     claims.filter_map(|(claim, _)| claim.instance.as_ref()).chain(instance_of_node).collect()
 }
 

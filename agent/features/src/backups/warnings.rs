@@ -43,7 +43,7 @@ pub fn list_warnings(seen: View<'_, Backups>) -> Vec<Why> {
     let others = seen.peers.peers.values().filter_map(|peer| peer.claim.backup.as_ref());
     let last_passed_unix = others.chain([&here.local_backups]).filter_map(|backups| backups.drilled).max();
     let has_later_test_passed = last_passed_unix > here.tested_unix;
-    if !has_later_test_passed && let Some(cause) = &here.causes.not_restored {
+    if !has_later_test_passed && let Some(cause) = &here.causes.test_failure {
         let next = "make another one and test it: muster backup now, then muster backup drill latest";
         warnings.push(Why::new(Rule::DrillFailed, cause.clone(), next));
     }

@@ -93,7 +93,7 @@ impl Usage {
         self.file > self.percent_of_quota(NEARLY_FULL_PERCENT)
     }
 
-    pub fn has_much_data(self) -> bool {
+    pub fn is_data_near_quota(self) -> bool {
         self.in_use > self.percent_of_quota(NEARLY_FULL_PERCENT)
     }
 
@@ -208,7 +208,7 @@ fn next_step(seen: View<'_, EtcdSpace>) -> Option<SpaceStep> {
     if let Some(alarm) = find_alarm_to_clear(seen, usage) {
         return Some(SpaceStep::Disarm { member: alarm.member });
     }
-    if !usage.has_much_data() {
+    if !usage.is_data_near_quota() {
         return None;
     }
 

@@ -153,14 +153,14 @@ pub struct Targets {
     /// The addresses that a server probes continuously, each with the name of its Node.
     pub suspects: BTreeMap<IpAddr, String>,
     /// Whether some targets do not gossip, so that only their kubelets' Leases can raise a suspicion.
-    pub has_workers: bool,
+    pub has_polling_peers: bool,
     /// Whether this machine is an agent. Its targets are its servers, and a stalled connection raises a suspicion.
-    pub are_own_servers: bool,
+    pub are_servers_of_this_agent: bool,
 }
 
 pub fn list_targets(seen: View<'_, Failover>) -> Targets {
     let is_server = seen.record.is_member_server();
-    let mut targets = Targets { are_own_servers: !is_server, ..Targets::default() };
+    let mut targets = Targets { are_servers_of_this_agent: !is_server, ..Targets::default() };
     for peer in seen.peers.peers.values() {
         let claim = &peer.claim;
         let is_target = claim.role == Role::Server || (is_server && claim.role == Role::Agent);
@@ -168,7 +168,7 @@ pub fn list_targets(seen: View<'_, Failover>) -> Targets {
             continue;
         }
         targets.all.insert(claim.address);
-        targets.has_workers |= peer.is_polling;
+        targets.has_polling_peers |= peer.is_polling;
         if is_server && is_suspect(seen, peer) {
             targets.suspects.insert(claim.address, claim.name.clone());
         }

@@ -19,7 +19,7 @@ const NEW_CLUSTER: Write = Write {
     purpose: Purpose {
         why: "It marks a cluster that has fast failover by default",
         stopped_by: "",
-        undone: "Remove the annotation",
+        how_to_undo: "Remove the annotation",
     },
 };
 
@@ -28,7 +28,7 @@ const NOT_READY: Write = Write {
     purpose: Purpose {
         why: "A dead machine's pods and its API leave their Services",
         stopped_by: "`healing.fast-failover = \"off\"`",
-        undone: "By Kubernetes, as soon as the machine is back",
+        how_to_undo: "By Kubernetes, as soon as the machine is back",
     },
 };
 

@@ -149,7 +149,7 @@ fn a_worker_is_probed_only_while_its_lease_is_overdue() {
     let (mut seen, _) = healer(&settings(&[]));
     view(&mut seen).peers.get_mut(&id(3)).unwrap().is_polling = true;
     let targets = list_targets(view_of(&seen));
-    assert!(targets.has_workers && targets.suspects.is_empty());
+    assert!(targets.has_polling_peers && targets.suspects.is_empty());
 
     facts(&mut seen).overdue_nodes = ["node3".into()].into();
     assert_eq!(list_targets(view_of(&seen)).suspects, [(address(3), "node3".into())].into());

@@ -21,7 +21,7 @@ impl Feature for HostUpkeep {
     type Step = CorrectHost;
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<CorrectHost> {
-        if !is_watched(seen) {
+        if !checks_for_drift(seen) {
             return Work::default();
         }
         let mut steps = Vec::new();
@@ -37,7 +37,7 @@ impl Feature for HostUpkeep {
 }
 
 /// A machine without k3s data needs no check for drift, because its host is prepared when k3s starts.
-pub fn is_watched(seen: View<'_, HostUpkeep>) -> bool {
+pub fn checks_for_drift(seen: View<'_, HostUpkeep>) -> bool {
     seen.record.data != Data::None
 }
 

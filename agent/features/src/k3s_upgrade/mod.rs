@@ -39,7 +39,7 @@ pub struct K3sUpgrade {
     /// using an archive.
     pub images_release: Option<String>,
     /// Whether the first attempt to fetch a missing image archive has not ended yet.
-    pub fetches_images: bool,
+    pub is_fetching_images: bool,
     /// The step for a missing archive, once an attempt to fetch it may begin.
     pub due_image_fetch: Option<FetchImages>,
     /// After a restore: the release that the backup needed, if this machine's image had another one.
@@ -59,9 +59,10 @@ impl Feature for K3sUpgrade {
     /// A server saves the newest upgrade request in its ledger.
     fn plan_while_serving(seen: View<'_, Self>, role: Role) -> Work<FetchImages> {
         match &seen.record.certificate {
-            Some(certificate) if role == Role::Server => {
-                Work { saves: find_newer_request(seen, certificate).map(Saved::Upgrade), ..Work::default() }
-            }
+            Some(certificate) if role == Role::Server => Work {
+                ledger_change: find_newer_request(seen, certificate).map(Saved::Upgrade),
+                ..Work::default()
+            },
             _ => Work::default(),
         }
     }
@@ -103,7 +104,7 @@ impl Feature for K3sUpgrade {
 
     /// Delays the start of k3s, for a limited time, until the image archive is here.
     fn hold(seen: View<'_, Self>, checkpoint: Checkpoint) -> Option<Hold<FetchImages>> {
-        let start_lacks_images = checkpoint == Checkpoint::StartK3s && seen.own.fetches_images;
+        let start_lacks_images = checkpoint == Checkpoint::StartK3s && seen.own.is_fetching_images;
         if !start_lacks_images || seen.core.running_for() >= CATCH_UP_TIMEOUT {
             return None;
         }

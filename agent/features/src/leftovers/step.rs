@@ -18,7 +18,7 @@ pub(super) const WRITES: &[Write] = &[Write {
     purpose: Purpose {
         why: "Every five minutes, one server removes those that nothing needs any more",
         stopped_by: "`muster pause`",
-        undone: "",
+        how_to_undo: "",
     },
 }];
 

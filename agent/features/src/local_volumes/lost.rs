@@ -18,7 +18,7 @@ pub(super) fn report_lost_claims(seen: View<'_, LocalVolumes>, list: &ClaimList)
     for claim in list_stranded(seen, list).filter(|claim| prove_loss(seen, claim).is_none()) {
         reports.push(if claim.has_node { report_reused_name(claim) } else { report_deleted_node(claim) });
     }
-    for claim in list.claims.iter().filter(|claim| claim.is_in_cluster()) {
+    for claim in list.claims.iter().filter(|claim| claim.is_machine_in_cluster()) {
         if claim.lacks_directory {
             reports.push(report_missing_directory(claim));
         } else if claim.is_node_down && !claim.is_expendable {

@@ -56,8 +56,8 @@ impl Feature for LocalVolumes {
     fn plan(seen: View<'_, Self>, settings: &Settings, situation: Situation<'_>) -> Work<VolumeStep> {
         let is_healing_on = settings.healing.mode != HealingMode::Off;
         let step = if situation.manages_cluster { next_step(seen, is_healing_on) } else { None };
-        Work { saves: plan_ledger_update(seen, situation), ..Work::of(step) }
-            .explained(explain_withheld_consent(seen, situation.reasons))
+        Work { ledger_change: plan_ledger_update(seen, situation), ..Work::of(step) }
+            .with_reasons(explain_withheld_consent(seen, situation.reasons))
     }
 
     fn show(seen: View<'_, Self>, status: &mut Status) {
@@ -70,7 +70,7 @@ impl Feature for LocalVolumes {
 
         let claims = self.list.iter().flat_map(|list| &list.claims).filter(|claim| claim.is_expendable);
         let former = claims.filter_map(LocalClaim::find_former_instance);
-        condition.missed_instances.extend(former.filter(|former| !former.is_without_cloud()).cloned());
+        condition.instances_to_look_up.extend(former.filter(|former| !former.is_without_cloud()).cloned());
     }
 
     fn object_to_end(seen: View<'_, Self>, then: &str) -> Option<Objection> {
@@ -117,7 +117,7 @@ impl LocalClaim {
     }
 
     /// Whether the machine that holds the volume has a Node.
-    pub fn is_in_cluster(&self) -> bool {
+    pub fn is_machine_in_cluster(&self) -> bool {
         self.has_node && !self.predates_node && self.find_former_instance().is_none()
     }
 }
@@ -147,7 +147,8 @@ impl ClaimList {
     /// The claims that would be lost with each node.
     fn group_by_node(&self) -> BTreeMap<String, Vec<String>> {
         let mut by_node: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for claim in self.claims.iter().filter(|claim| claim.is_in_cluster() && !claim.is_expendable) {
+        for claim in self.claims.iter().filter(|claim| claim.is_machine_in_cluster() && !claim.is_expendable)
+        {
             by_node.entry(claim.node.clone()).or_default().push(claim.name.clone());
         }
         by_node
@@ -156,7 +157,7 @@ impl ClaimList {
     /// Outside a cloud, a Node has no instance by which to recognise a reused name. This makes one up from the
     /// machine's identity, if exactly one live machine has the Node's name. `live` includes this machine.
     #[must_use]
-    pub fn with_machines(mut self, live: &[&Claim]) -> Self {
+    pub fn with_substitute_instances(mut self, live: &[&Claim]) -> Self {
         for claim in self.claims.iter_mut().filter(|claim| claim.instance_of_node.is_none()) {
             let mut namesakes = live.iter().filter(|machine| machine.name == claim.node);
             if let Some(machine) = namesakes.next()
@@ -245,7 +246,11 @@ fn replace_lost_claim(
     let (claim, by) = list_stranded(seen, list).find_map(|claim| Some((claim, prove_loss(seen, claim)?)))?;
 
     let may_replace = is_healing_on && seen.core.is_healer() && seen.core.waits(Operation::Heal).is_none();
-    may_replace.then(|| VolumeStep::Free { claim: claim.name.clone(), volume: claim.volume.clone(), by })
+    may_replace.then(|| VolumeStep::ReplaceClaim {
+        claim: claim.name.clone(),
+        volume: claim.volume.clone(),
+        by,
+    })
 }
 
 /// Proof that an expendable claim's machine is gone, which allows replacing the claim.
@@ -255,7 +260,7 @@ fn prove_loss(seen: View<'_, LocalVolumes>, claim: &LocalClaim) -> Option<GonePr
     }
     match claim.find_former_instance() {
         Some(former) if !former.is_without_cloud() => GoneProof::of_instance(seen.instances, former),
-        _ => (!claim.is_in_cluster()).then(GoneProof::of_deleted_node),
+        _ => (!claim.is_machine_in_cluster()).then(GoneProof::of_deleted_node),
     }
 }
 
@@ -266,7 +271,7 @@ fn record_volume_holder(list: &ClaimList) -> Option<VolumeStep> {
         let has_gained_cloud = |holder: &Instance| holder.is_without_cloud() && !instance.is_without_cloud();
 
         let is_due = claim.holder.as_ref().is_none_or(has_gained_cloud);
-        is_due.then(|| VolumeStep::Tie { volume: claim.volume.clone(), instance })
+        is_due.then(|| VolumeStep::RecordVolumeInstance { volume: claim.volume.clone(), instance })
     })
 }
 
@@ -284,14 +289,15 @@ fn correct_node_list(seen: View<'_, LocalVolumes>, list: &ClaimList) -> Option<V
     let needs_list = |node: &str| {
         seen.instances.own.is_some() || list.listed_on_nodes.contains_key(node) || is_ending(seen, node)
     };
-    let protected_claims = list.claims.iter().filter(|claim| claim.is_in_cluster() && !claim.is_expendable);
+    let protected_claims =
+        list.claims.iter().filter(|claim| claim.is_machine_in_cluster() && !claim.is_expendable);
     for claim in protected_claims.filter(|claim| needs_list(&claim.node)) {
         wanted.entry(&claim.node).or_default().get_or_insert_default().push(claim.name.clone());
     }
 
     let (node, claims) =
         wanted.into_iter().find(|(node, claims)| list.listed_on_nodes.get(*node) != claims.as_ref())?;
-    Some(VolumeStep::Name { node: node.to_owned(), claims })
+    Some(VolumeStep::RecordClaims { node: node.to_owned(), claims })
 }
 
 fn is_ending(seen: View<'_, LocalVolumes>, node: &str) -> bool {
@@ -322,7 +328,7 @@ fn list_stranded<'a>(
     };
     let will_register_again = move |claim: &LocalClaim| !claim.has_node && is_present(&claim.node);
 
-    list.claims.iter().filter(move |claim| !claim.is_in_cluster() && !will_register_again(claim))
+    list.claims.iter().filter(move |claim| !claim.is_machine_in_cluster() && !will_register_again(claim))
 }
 
 fn describe_volumes<'a>(mut claims: impl Iterator<Item = &'a str>) -> Option<String> {
@@ -397,7 +403,7 @@ fn list_warnings(seen: View<'_, LocalVolumes>) -> Vec<Why> {
     let at_risk: Vec<&LocalClaim> = list
         .claims
         .iter()
-        .filter(|claim| is_in_group && claim.is_in_cluster() && !claim.is_expendable)
+        .filter(|claim| is_in_group && claim.is_machine_in_cluster() && !claim.is_expendable)
         .collect();
 
     let mut risk = warn_of_risk(&at_risk);

@@ -25,7 +25,7 @@ const VOLUME_MARKS: Write = Write {
     purpose: Purpose {
         why: "They say which volumes would be lost with a machine",
         stopped_by: "",
-        undone: "They go with the volumes",
+        how_to_undo: "They go with the volumes",
     },
 };
 
@@ -39,25 +39,25 @@ const CLAIM_REPLACEMENT: Write = Write {
     purpose: Purpose {
         why: "An expendable claim whose machine is gone is replaced by an empty one, and its pod starts again",
         stopped_by: "No annotation `muster.internal/expendable`, or `healing.mode = \"off\"`",
-        undone: "It cannot be: the data went with the machine",
+        how_to_undo: "It cannot be: the data went with the machine",
     },
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VolumeStep {
     /// Write on a Node which claims would be lost with its machine. `None` removes the list.
-    Name { node: String, claims: Option<Vec<String>> },
+    RecordClaims { node: String, claims: Option<Vec<String>> },
     /// Replace an expendable claim by an empty one, so that its pod starts on another machine. `by` proves that the
     /// volume's machine is gone.
-    Free { claim: String, volume: String, by: GoneProof },
+    ReplaceClaim { claim: String, volume: String, by: GoneProof },
     /// Write on a volume which cloud instance holds it.
-    Tie { volume: String, instance: Instance },
+    RecordVolumeInstance { volume: String, instance: Instance },
 }
 
 impl Step for VolumeStep {
     fn declare(&self) -> Declaration {
         match self {
-            Self::Name { .. } | Self::Tie { .. } => Declaration {
+            Self::RecordClaims { .. } | Self::RecordVolumeInstance { .. } => Declaration {
                 admission: None,
                 guard: Guard::Server,
                 log: None,
@@ -66,7 +66,7 @@ impl Step for VolumeStep {
                 writes: &[VOLUME_MARKS],
             },
             // The code that performs this step reads the claim and the Nodes again first.
-            Self::Free { claim, volume, by } => {
+            Self::ReplaceClaim { claim, volume, by } => {
                 let detail = format!("replace this expendable claim: the machine of {volume} is gone ({by})");
                 Declaration {
                     admission: Some(Operation::Heal),

@@ -52,7 +52,7 @@ fn a_node_names_a_claim_until_that_is_expendable() {
     let mut seen = with_claim("node2", true, false);
     assert_eq!(
         plan_step(&seen),
-        Some(VolumeStep::Name { node: "node2".into(), claims: Some(vec![CLAIM.into()]) })
+        Some(VolumeStep::RecordClaims { node: "node2".into(), claims: Some(vec![CLAIM.into()]) })
     );
     assert_eq!(list_rules(&seen), ["volume-local"]);
 
@@ -61,14 +61,14 @@ fn a_node_names_a_claim_until_that_is_expendable() {
 
     let mut seen = with_claim("node2", true, true);
     name_on(&mut seen, "node2");
-    assert_eq!(plan_step(&seen), Some(VolumeStep::Name { node: "node2".into(), claims: None }));
+    assert_eq!(plan_step(&seen), Some(VolumeStep::RecordClaims { node: "node2".into(), claims: None }));
     assert!(list_rules(&seen).is_empty());
 }
 
 #[test]
 fn only_an_expendable_claim_of_a_machine_that_is_gone_is_freed() {
     let mut gone = with_claim("node9", false, true);
-    assert!(matches!(plan_step(&gone), Some(VolumeStep::Free { claim, .. }) if claim == CLAIM));
+    assert!(matches!(plan_step(&gone), Some(VolumeStep::ReplaceClaim { claim, .. }) if claim == CLAIM));
 
     heal_of(&mut gone).pause = pause();
     assert_eq!(plan_step(&gone), None);
@@ -90,7 +90,7 @@ fn with_holder(holder: Option<&str>, is_expendable: bool) -> Observed {
 
 #[test]
 fn a_volume_is_tied_to_its_instance_once() {
-    let tie = VolumeStep::Tie { volume: "pv".into(), instance: "aws i-2".into() };
+    let tie = VolumeStep::RecordVolumeInstance { volume: "pv".into(), instance: "aws i-2".into() };
 
     assert_eq!(plan_step(&with_holder(None, true)), Some(tie));
     assert_eq!(plan_step(&with_holder(Some("aws i-2"), true)), None);
@@ -111,7 +111,7 @@ fn a_new_instance_under_an_old_name_has_lost_the_claims() {
     assert_eq!(list_rules(&expendable), ["volume-stranded"]);
 
     heal_of(&mut expendable).instances.statuses.insert("aws i-0".into(), InstanceStatus::Terminated);
-    assert!(matches!(plan_step(&expendable), Some(VolumeStep::Free { .. })));
+    assert!(matches!(plan_step(&expendable), Some(VolumeStep::ReplaceClaim { .. })));
     assert!(list_rules(&expendable).is_empty());
 }
 
@@ -167,7 +167,7 @@ fn without_cloud(live: &[u8], node_uid: &str, is_expendable: bool) -> Observed {
     let list = Arc::make_mut(facts_of::<LocalVolumes>(&mut seen).list.as_mut().unwrap());
     list.claims[0].holder = Some(Instance::without_cloud(machine(&2).owner.short(), "u1"));
     list.claims[0].node_uid = Some(node_uid.into());
-    *list = list.clone().with_machines(&Vec::from_iter(&live));
+    *list = list.clone().with_substitute_instances(&Vec::from_iter(&live));
     derive_condition(&mut seen);
     seen
 }
@@ -189,14 +189,18 @@ fn without_a_cloud_only_another_identity_under_another_node_has_lost_the_claims(
         assert_eq!(plan_step(&precious), None, "{what}");
 
         let expendable = without_cloud(live, node_uid, true);
-        assert_eq!(matches!(plan_step(&expendable), Some(VolumeStep::Free { .. })), is_lost, "{what}");
+        assert_eq!(
+            matches!(plan_step(&expendable), Some(VolumeStep::ReplaceClaim { .. })),
+            is_lost,
+            "{what}"
+        );
         assert!(instances_to_look_up(&expendable).is_empty(), "{what}");
     }
 }
 
 #[test]
 fn a_machine_that_gets_cloud_discovery_keeps_its_claims() {
-    let tie = VolumeStep::Tie { volume: "pv".into(), instance: "aws i-2".into() };
+    let tie = VolumeStep::RecordVolumeInstance { volume: "pv".into(), instance: "aws i-2".into() };
 
     assert_eq!(plan_step(&with_holder(Some("machine a/u1"), true)), Some(tie));
 }
@@ -272,7 +276,7 @@ fn any_server_confirms_from_a_recent_list_that_an_ending_machine_has_no_claim() 
             Some(Arc::new(ClaimList { listed_on_nodes: named, is_recent, ..ClaimList::default() }));
         plan_step(&seen)
     };
-    let name = |claims| Some(VolumeStep::Name { node: "node2".into(), claims });
+    let name = |claims| Some(VolumeStep::RecordClaims { node: "node2".into(), claims });
 
     assert_eq!(step(true, false, &[]), None);
     assert_eq!(step(true, true, &[]), name(Some(Vec::new())));

@@ -10,7 +10,7 @@ pub mod trial;
 use std::borrow::Cow;
 use std::time::Duration;
 
-use muster_core::decide::admission::{Operation, found};
+use muster_core::decide::admission::{Operation, known_hazard};
 use muster_core::decide::change::turn_waits::wait_for_agent_slot;
 use muster_core::decide::shared_settings;
 use muster_core::feature::{
@@ -67,7 +67,7 @@ impl Feature for MusterUpgrade {
         if hazard != Hazard::Unhealthy {
             return Known::Absent;
         }
-        found(
+        known_hazard(
             describe_running_trial(seen)
                 .map(|next| Why::new(Rule::MusterUpgrade, "a new Muster is on trial", next)),
         )
@@ -229,7 +229,11 @@ pub enum Installed {
 
 /// The progress after an attempt to fetch. Muster replaces only a binary that `muster up` installed, and never
 /// with an older one.
-pub fn after_fetching(release: MusterRelease, installed: Installed, failure: Option<&str>) -> MusterProgress {
+pub fn progress_after_fetch(
+    release: MusterRelease,
+    installed: Installed,
+    failure: Option<&str>,
+) -> MusterProgress {
     let (stage, cause) = match installed {
         _ if release.compare_to_running_version().is_lt() => (MusterStage::Done, ""),
         Installed::Already => (MusterStage::Done, ""),

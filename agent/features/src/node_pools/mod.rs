@@ -31,7 +31,7 @@ const WRITES: &[Write] = &[Write {
     purpose: Purpose {
         why: "A kubelet may not set every label itself, and cannot change its taints. The annotation lists what Muster has set. The first write removes the taint `muster.internal/uninitialized:NoSchedule` from a new Node of a pool",
         stopped_by: "",
-        undone: "Muster removes a label or taint when you remove its setting. The zone and the annotation go with their Node",
+        how_to_undo: "Muster removes a label or taint when you remove its setting. The zone and the annotation go with their Node",
     },
 }];
 
@@ -87,7 +87,7 @@ impl Feature for NodePools {
         if seen.record.pending_adoption_step().is_some() {
             return work;
         }
-        work.explained(report_difference(seen, settings)).explained(report_weakened(seen))
+        work.with_reasons(report_difference(seen, settings)).with_reasons(report_weakened(seen))
     }
 }
 

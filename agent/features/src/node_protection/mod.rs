@@ -27,7 +27,7 @@ impl Feature for NodeProtection {
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<Protect> {
         let is_due = keeps_policy(seen) && seen.own.is_policy_unconfirmed;
-        Work::of(is_due.then_some(Protect)).explained(report_ignored_orders(seen))
+        Work::of(is_due.then_some(Protect)).with_reasons(report_ignored_orders(seen))
     }
 
     fn report_condition(&self, condition: &mut Condition) {

@@ -18,7 +18,7 @@ pub(super) const WRITES: &[Write] = &[
         purpose: Purpose {
             why: "[No agent may give orders](security.md#orders-on-nodes). The patch is a dry run that tests the policy",
             stopped_by: "",
-            undone: "Delete them after Muster has gone",
+            how_to_undo: "Delete them after Muster has gone",
         },
     },
     Write {
@@ -40,7 +40,7 @@ pub(super) const WRITES: &[Write] = &[
         purpose: Purpose {
             why: "Orders from a time without that policy are removed, and so is the name of another Node's etcd member",
             stopped_by: "",
-            undone: "Give the order again",
+            how_to_undo: "Give the order again",
         },
     },
 ];

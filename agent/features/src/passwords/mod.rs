@@ -165,7 +165,7 @@ fn plan_etcd_step(seen: View<'_, Passwords>) -> Option<Work<PasswordStep>> {
             (report(detail, next), None)
         }
     };
-    Some(Work { is_urgent: true, ..Work::of(step) }.explained([why]))
+    Some(Work { is_urgent: true, ..Work::of(step) }.with_reasons([why]))
 }
 
 /// The etcd members and joining servers that may not run with the newest password. `None` without a member list.

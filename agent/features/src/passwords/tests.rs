@@ -2,7 +2,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::config::Settings;
-use muster_core::decide::heal::Holder;
+use muster_core::decide::heal::LeaseHolder;
 use muster_core::decide::{Act, Observed, decide};
 use muster_core::founding::testing::id;
 use muster_core::types::Known;
@@ -126,7 +126,7 @@ fn lacks_a_server() -> Observed {
     facts_of::<Passwords>(&mut seen).ids =
         Some(PasswordsSeen { configured: new, running: old, ..Default::default() });
     heal_of(&mut seen).restart.wanted_servers = 3;
-    heal_of(&mut seen).since.wrong_count = Some(seen.now);
+    heal_of(&mut seen).since.wrong_server_count = Some(seen.now);
     seen
 }
 
@@ -140,7 +140,7 @@ fn one_of_two_servers_restarts_only_if_no_third_one_is_coming() {
         ("the spare was not promoted in time", |seen| {
             seen.now += Duration::from_secs(600);
             let until = Some(seen.now + Duration::from_secs(5));
-            heal_of(seen).turn = Known::Yes(Holder { id: id(1).as_str().into(), until });
+            heal_of(seen).turn = Known::Yes(LeaseHolder { id: id(1).as_str().into(), until });
         }),
     ];
     for (what, change) in reasons {

@@ -62,7 +62,7 @@ impl Feature for PodTests {
     }
 
     fn plan_while_serving(seen: View<'_, Self>, _: Role) -> Work<Assignment> {
-        Work::default().explained(report_tests(seen))
+        Work::default().with_reasons(report_tests(seen))
     }
 
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {

@@ -17,7 +17,7 @@ const TEST_POD: Write = Write {
     purpose: Purpose {
         why: "A machine shows that it can run a pod",
         stopped_by: "`healing.pod-test = \"off\"`",
-        undone: "Muster removes both after the test",
+        how_to_undo: "Muster removes both after the test",
     },
 };
 

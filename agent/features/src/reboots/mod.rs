@@ -17,7 +17,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use muster_core::decide::admission::Operation;
-use muster_core::decide::change::turn_waits::{too_few_servers, wait_for_missing_server};
+use muster_core::decide::change::turn_waits::{advise_manual_reboot, wait_for_missing_server};
 use muster_core::decide::heal::quorum::voters;
 use muster_core::decide::heal::{Advice, NodeSeen, Order, Remedy};
 use muster_core::feature::{
@@ -161,10 +161,10 @@ fn find_objection(seen: View<'_, Reboots>, role: Role) -> Option<Cow<'static, st
     if let Some(inhibitor) = &seen.own.inhibitor {
         return Some(format!("waits while {inhibitor}").into());
     }
-    if let Some(limit) = seen.own.past_reboots.as_ref().and_then(daily_limit) {
+    if let Some(limit) = seen.own.past_reboots.as_ref().and_then(explain_daily_limit) {
         return Some(limit.into());
     }
-    if let Some(manual_reboot_advice) = too_few_servers(role, voters(seen.core.members()).count()) {
+    if let Some(manual_reboot_advice) = advise_manual_reboot(role, voters(seen.core.members()).count()) {
         return wait_for_missing_server(seen.shared()).or(Some(manual_reboot_advice.into()));
     }
     if seen.restart.release.is_binary_replaced {
@@ -174,7 +174,7 @@ fn find_objection(seen: View<'_, Reboots>, role: Role) -> Option<Cow<'static, st
 }
 
 /// Why the daily limit forbids another reboot. An unreadable list forbids it too, because it may be full.
-pub fn daily_limit(past: &PastReboots) -> Option<String> {
+pub fn explain_daily_limit(past: &PastReboots) -> Option<String> {
     match past.within_a_day() {
         Ok(recent) if recent.len() < MAX_PER_DAY => None,
         Ok(_) => Some(format!(
@@ -208,7 +208,7 @@ fn find_due_reboot(seen: View<'_, Reboots>, role: Role) -> Option<Due<Reboot>> {
 /// The Nodes with an order to reboot, except those of machines that are being removed or are gone.
 fn list_ordered_nodes(seen: View<'_, Reboots>) -> impl Iterator<Item = &NodeSeen> {
     let nodes = seen.listed_nodes();
-    nodes.filter(|node| node.order == Some(Order::Reboot) && !node.deleting && !node.held.freed)
+    nodes.filter(|node| node.order == Some(Order::Reboot) && !node.deleting && !node.volume_state.is_freed)
 }
 
 /// Uncordons a machine that serves and no longer asks for a reboot.

@@ -1,4 +1,4 @@
-use muster_core::decide::heal::{HeldDrain, Holder};
+use muster_core::decide::heal::{HeldDrain, LeaseHolder};
 use muster_core::decide::{Act, Observed};
 use muster_core::founding::testing::id;
 
@@ -132,7 +132,7 @@ fn a_held_reboot_is_retried_less_and_less_often() {
         let mut seen = held(earlier);
         seen.now += Duration::from_secs(seconds - 1);
         let until = Some(seen.now + Duration::from_secs(5));
-        heal_of(&mut seen).lease = Known::Yes(Holder { id: id(1).as_str().into(), until });
+        heal_of(&mut seen).lease = Known::Yes(LeaseHolder { id: id(1).as_str().into(), until });
         assert_eq!(next_to_reboot(&seen), None);
         seen.now += Duration::from_secs(1);
         assert_eq!(next_to_reboot(&seen), Some(("node2".into(), false)));

@@ -28,7 +28,7 @@ const WRITES: &[Write] = &[Write {
     purpose: Purpose {
         why: "It lists the identities that `muster remove` has revoked",
         stopped_by: "Only that command creates it",
-        undone: "Delete it after Muster has gone",
+        how_to_undo: "Delete it after Muster has gone",
     },
 }];
 
@@ -76,13 +76,13 @@ impl Feature for RemovedMachines {
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<RemovalStep> {
         let Some(in_config_map) = &seen.own.in_config_map else { return Work::default() };
-        let merged = merge_record(seen);
+        let merged = merge_removals(seen);
         if merged != seen.own.saved || seen.own.is_file_unreadable {
             return Work::of([RemovalStep::Save]);
         }
         // Publish nothing while an entry is unreadable, because it may be newer than the saved one.
         if let Some(id) = seen.own.unreadable_entries.first() {
-            return Work::default().explained([report_unreadable_entry(id)]);
+            return Work::default().with_reasons([report_unreadable_entry(id)]);
         }
         Work::of((merged != *in_config_map && seen.manages_objects()).then_some(RemovalStep::Publish))
     }
@@ -107,7 +107,7 @@ impl Feature for RemovedMachines {
 }
 
 /// The saved list merged with the ConfigMap's, and trimmed to its size limit.
-pub fn merge_record(seen: View<'_, RemovedMachines>) -> Removals {
+pub fn merge_removals(seen: View<'_, RemovedMachines>) -> Removals {
     let mut merged = seen.own.saved.clone();
     if let Some(in_config_map) = &seen.own.in_config_map {
         merged.merge(in_config_map);
@@ -123,7 +123,7 @@ pub fn list_refused(seen: View<'_, RemovedMachines>) -> Option<BTreeSet<NodeId>>
         return None;
     }
     let mut refused = seen.own.unreadable_entries.clone();
-    refused.extend(merge_record(seen).list_removed().into_iter().cloned());
+    refused.extend(merge_removals(seen).list_removed().into_iter().cloned());
     // This machine never refuses itself: only another server's announcement makes it leave.
     refused.remove(&seen.node.id);
     Some(refused)
@@ -150,7 +150,7 @@ fn list_announced(seen: View<'_, RemovedMachines>) -> Vec<NodeId> {
         return Vec::new();
     }
 
-    let merged = merge_record(seen);
+    let merged = merge_removals(seen);
     let mut latest_first = Vec::from_iter(merged.list_removed().into_iter().enumerate());
     // Move the older removals of unreachable machines to the end.
     latest_first.sort_by_key(|(position, id)| *position >= ALWAYS_ANNOUNCED && !is_live(seen, id));

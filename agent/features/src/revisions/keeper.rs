@@ -67,7 +67,7 @@ pub trait RevisionStore {
 #[derive(Default)]
 pub struct RevisionKeeper {
     /// The values with which this Muster process runs.
-    pub running: BTreeMap<String, Value>,
+    pub running_values: BTreeMap<String, Value>,
     /// The values that this process has imported from the servers' configuration files. `running` overrides them.
     pub running_import: Option<Imported>,
     pub claim: RevisionClaim,
@@ -141,7 +141,7 @@ impl RevisionKeeper {
         RevisionSeen {
             claim: Some(claim),
             is_restart_ordered: self.is_applying_change(),
-            runs_failed_settings: self.must_restart_now,
+            must_restart_now: self.must_restart_now,
         }
     }
 
@@ -176,7 +176,7 @@ impl RevisionKeeper {
     ) -> Result<(), S::Error> {
         self.refused = None;
 
-        if copy.is_on_trial() && Some(&copy.stamp) > self.claim.stamp.as_ref() {
+        if copy.is_trying_new_settings() && Some(&copy.stamp) > self.claim.stamp.as_ref() {
             let votes = rollout::admit_change(seen, std::mem::take(&mut copy.overrides_pause))
                 .and_then(|admitted| rollout::collect_votes(admitted, seen, &self.claim, &copy.stamp));
             match votes {
@@ -210,7 +210,7 @@ impl RevisionKeeper {
         }
         // Settings that this machine has had before are not checked, so that going back is always possible.
         let has_had_these_settings = |stored: &Revisions| {
-            let mut known = [stored.in_force(), &stored.before].into_iter().chain(stored.previous());
+            let mut known = [stored.in_force(), &stored.before].into_iter().chain(stored.next_undo_target());
             known.any(|known| known.differences(copy.in_force()).is_empty())
         };
         let has_same_import = self.stored.as_ref().is_some_and(|stored| stored.imported == copy.imported);
@@ -278,9 +278,9 @@ impl RevisionKeeper {
         }
         let imported = self.stored.as_ref().and_then(|stored| stored.imported.as_ref());
         // Load changed values, by a restart of Muster if they cannot be switched in place.
-        if in_force.values != self.running || imported != self.running_import.as_ref() {
+        if in_force.values != self.running_values || imported != self.running_import.as_ref() {
             if self.reloads_at.is_none() && store.switch_to(in_force) {
-                self.running.clone_from(&in_force.values);
+                self.running_values.clone_from(&in_force.values);
                 self.running_import = imported.cloned();
             } else {
                 // Servers restart Muster one after another. Skip the delay once the earlier ones have finished.

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use muster_core::config::revisions::{Progress, RevisionClaim, Stage, Stamp};
-use muster_core::decide::change::settings::{PROVEN_AFTER, may_have_changed};
+use muster_core::decide::change::settings::{PROVEN_AFTER, must_assume_settings_changed};
 use muster_core::decide::change::trial_limits::{has_enough_servers_for_trial, limit_and_cause};
 use muster_core::decide::shared_settings::{
     explain_missing_settings, members, own_revision, revision_of, stamp,
@@ -89,7 +89,7 @@ impl RevisionTrial {
             return (Progress::Failed, cause.clone());
         }
         let cannot_be_judged = seen.k3s.stopped_by_hand || !has_enough_servers_for_trial(seen, role);
-        let must_restart = !restart.changed_settings.is_empty() || may_have_changed(seen);
+        let must_restart = !restart.changed_settings.is_empty() || must_assume_settings_changed(seen);
         // Reset the trial: it begins only once k3s has restarted, and enough servers are up for k3s to be healthy.
         if must_restart || cannot_be_judged {
             *self = Self { restarts_k3s: self.restarts_k3s || must_restart, ..Self::default() };
@@ -119,7 +119,7 @@ impl RevisionTrial {
 }
 
 /// The settings that must be the same on all servers, and that a peer has with another value.
-pub fn differences(seen: View<'_>, claim: &Claim) -> Vec<String> {
+pub fn list_differing_parameters(seen: View<'_>, claim: &Claim) -> Vec<String> {
     let theirs = seen.peers.peers.get(&claim.owner).and_then(|peer| peer.parameters.as_ref());
     let Some(theirs) = theirs else { return Vec::new() };
     if !claim.eligible || claim.parameters == seen.core.parameters().hash {
@@ -170,8 +170,9 @@ fn report_difference(seen: View<'_>, stamp: Option<&Stamp>) -> Option<Why> {
     // Peers with unusable settings are skipped, because a new machine reports that itself.
     let others =
         members(seen).filter(|claim| revision_of(claim).is_some_and(is_settled) && claim.unusable.is_none());
-    let (other, keys) =
-        others.map(|claim| (claim, differences(seen, claim))).find(|(_, keys)| !keys.is_empty())?;
+    let (other, keys) = others
+        .map(|claim| (claim, list_differing_parameters(seen, claim)))
+        .find(|(_, keys)| !keys.is_empty())?;
     let detail = format!("{} and this server differ in {}", other.name, brief(&keys.join(", ")));
 
     let is_in_cloud = seen.instances.own.is_some();

@@ -80,7 +80,7 @@ impl Snapshot<'_> {
     /// the command must submit it again.
     pub fn is_postponed(&self) -> bool {
         let hazard = self.find_refusal().and_then(|blocker| blocker.hazard);
-        hazard.is_some_and(|hazard| Operation::ChangeSettings.under(hazard) == Verdict::Wait)
+        hazard.is_some_and(|hazard| Operation::ChangeSettings.verdict_under(hazard) == Verdict::Wait)
     }
 
     fn find_refusal(&self) -> Option<&Blocker> {

@@ -1,6 +1,6 @@
 //! A cluster's first key for Secrets, keys that differ, and a rewrite that stalls.
 
-use muster_core::decide::heal::{Holder, NodeSeen};
+use muster_core::decide::heal::{LeaseHolder, NodeSeen};
 use muster_core::decide::{Act, Observed};
 use muster_core::founding::testing::id;
 use muster_core::types::Known;
@@ -23,7 +23,7 @@ fn servers(count: usize, shown: [&str; 3]) -> Observed {
         hears(&mut seen, server(number, &born, &ours), &ours);
     }
     seen.now += REWRITE_TIMEOUT;
-    let holder = Known::Yes(Holder { id: id(1).as_str().into(), until: Some(seen.now + SAVE_DELAY) });
+    let holder = Known::Yes(LeaseHolder { id: id(1).as_str().into(), until: Some(seen.now + SAVE_DELAY) });
     let heal = heal_of(&mut seen);
     (heal.lease, heal.turn) = (holder.clone(), holder);
     let (on_disk, at_start) = (state(shown[0]), state(shown[0]));

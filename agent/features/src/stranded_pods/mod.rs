@@ -30,7 +30,7 @@ impl Feature for StrandedPods {
     fn plan_while_serving(seen: View<'_, Self>, _: Role) -> Work<RestartPods> {
         let is_due = !seen.own.addresses.is_empty();
         let may_repair = !seen.k3s.damage.is_healing_off && !seen.core.is_paused();
-        Work::of((is_due && may_repair).then_some(RestartPods)).explained(report(seen))
+        Work::of((is_due && may_repair).then_some(RestartPods)).with_reasons(report(seen))
     }
 }
 

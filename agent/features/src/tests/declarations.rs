@@ -41,15 +41,19 @@ fn each_step_that_can_do_harm_names_its_row_and_its_guard() {
     expect(PasswordStep::AddPassword, Some(AddPasswords), Guard::Managed);
     expect(SpaceStep::Defragment, Some(Repair), Guard::Server);
     expect(RestartPods, Some(Repair), Guard::Member);
-    expect(AddOnStep::Double(AddOn::CoreDns), Some(Heal), Guard::Healer);
+    expect(AddOnStep::AddSecondPod(AddOn::CoreDns), Some(Heal), Guard::Healer);
     expect(AddressStep::Hold { may: true }, None, Guard::Managed);
     expect(AddressStep::Hold { may: false }, None, Guard::None);
     expect(BackupStep::Final(FinalStep::StopK3s), None, Guard::OnlyVoter);
     expect(BackupStep::Final(FinalStep::StoreDatabase), None, Guard::ServerDown);
-    expect(VolumeStep::Name { node: "node2".into(), claims: None }, None, Guard::Server);
+    expect(VolumeStep::RecordClaims { node: "node2".into(), claims: None }, None, Guard::Server);
 
     let by = GoneProof::of_deleted_node();
-    expect(VolumeStep::Free { claim: "a/b".into(), volume: "c".into(), by }, Some(Heal), Guard::Healer);
+    expect(
+        VolumeStep::ReplaceClaim { claim: "a/b".into(), volume: "c".into(), by },
+        Some(Heal),
+        Guard::Healer,
+    );
     let branch = in_its_turn().record.branch().unwrap();
     let data = Prune { branch: branch.clone(), paths: Vec::new() };
     expect(PruneStep::DeleteData(data), Some(Heal), Guard::MemberOf(branch));

@@ -22,7 +22,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use muster_core::config::{NextToken, Settings, Stage};
-use muster_core::decide::{is_server, is_used_by_most};
+use muster_core::decide::{is_server, is_token_used_by_most_servers};
 use muster_core::feature::{ClaimPart, Condition, Feature, Situation, View, Work};
 use muster_core::gossip::{Claim, Role, TokenClaim};
 use muster_core::ledger::{Data, Record};
@@ -210,7 +210,7 @@ fn advance_stage(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) ->
     let next = own.next.as_ref()?;
     // A machine that is cut off sees no member behind, and must not advance on its own.
     let sees_enough_servers = match is_server(seen.record) {
-        true => is_used_by_most(seen.shared(), settings),
+        true => is_token_used_by_most_servers(seen.shared(), settings),
         false => seen.live().any(|claim| claim.role == Role::Server),
     };
     let group = RotationView { sees_enough_servers, members: list_awaited(seen, next) };

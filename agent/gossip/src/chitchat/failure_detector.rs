@@ -111,7 +111,7 @@ impl FailureDetector {
         }
     }
 
-    pub(super) fn is_beating(&self, now: Instant, id: &ChitchatId) -> bool {
+    pub(super) fn is_live(&self, now: Instant, id: &ChitchatId) -> bool {
         self.members.get(id).is_some_and(|member| member.is_live(now, self.answer_timeout))
     }
 
@@ -233,14 +233,14 @@ mod tests {
         let mut detector = FailureDetector::new(SECOND);
         for (heartbeat, live) in [(7, false), (7, false), (9, false), (9, false), (10, true)] {
             detector.record_heartbeat(start, &id("a"), heartbeat, false);
-            assert_eq!(detector.is_beating(start, &id("a")), live, "{heartbeat}");
+            assert_eq!(detector.is_live(start, &id("a")), live, "{heartbeat}");
         }
         detector.record_heartbeat(start + SECOND, &id("a"), 4, false);
-        assert!(detector.is_beating(start + 3 * SECOND, &id("a")));
-        assert!(!detector.is_beating(start + 3 * SECOND + MS, &id("a")), "a lower heartbeat is no advance");
+        assert!(detector.is_live(start + 3 * SECOND, &id("a")));
+        assert!(!detector.is_live(start + 3 * SECOND + MS, &id("a")), "a lower heartbeat is no advance");
         detector.retain(&HashSet::new());
         detector.record_heartbeat(start, &id("a"), 11, false);
-        assert!(!detector.is_beating(start, &id("a")));
+        assert!(!detector.is_live(start, &id("a")));
     }
 
     #[test]
@@ -260,9 +260,9 @@ mod tests {
         }
         assert_eq!(unanswered_pings, 13, "from 1.5 s on, eight times a second, and when it is over");
         assert_eq!(now, start + 3 * SECOND + MS);
-        assert!(!detector.is_beating(now, &id("silent")));
+        assert!(!detector.is_live(now, &id("silent")));
         detector.record_heartbeat(now, &id("silent"), 4, false);
-        assert!(detector.suspects(now).is_empty() && detector.is_beating(now, &id("silent")));
+        assert!(detector.suspects(now).is_empty() && detector.is_live(now, &id("silent")));
     }
 
     #[test]
@@ -287,11 +287,11 @@ mod tests {
         detector.record_heartbeat(start, &id("heard of"), 9, false);
         detector.record_answers(start + 2 * SECOND, |id| &*id.node_id != "other");
         let later = start + 4 * SECOND;
-        assert!(detector.is_beating(later, &id("live")) && detector.suspects(later).len() == 1);
-        assert!(!detector.is_beating(later, &id("other")), "nobody named it");
-        assert!(!detector.is_beating(later, &id("heard of")), "its heartbeat was never seen to advance");
+        assert!(detector.is_live(later, &id("live")) && detector.suspects(later).len() == 1);
+        assert!(!detector.is_live(later, &id("other")), "nobody named it");
+        assert!(!detector.is_live(later, &id("heard of")), "its heartbeat was never seen to advance");
         detector.record_answers(later, |_| true);
-        assert!(!detector.is_beating(later, &id("other")), "the dead must show their heartbeat");
+        assert!(!detector.is_live(later, &id("other")), "the dead must show their heartbeat");
     }
 
     #[test]
@@ -313,8 +313,8 @@ mod tests {
         detector.suspect_all(third);
         assert_eq!(detector.suspects(third).len(), 1);
         detector.suspect_all(third + SECOND);
-        assert!(detector.is_beating(third + SECOND, &id("left")));
-        assert!(!detector.is_beating(third + 2 * SECOND, &id("left")), "a second alarm gives no more time");
+        assert!(detector.is_live(third + SECOND, &id("left")));
+        assert!(!detector.is_live(third + 2 * SECOND, &id("left")), "a second alarm gives no more time");
     }
 
     #[test]
@@ -325,11 +325,11 @@ mod tests {
         for heartbeat in 4..7 {
             detector.record_heartbeat(start + 2 * SECOND, &id("dead"), heartbeat, true);
         }
-        assert!(!detector.is_beating(start + 4 * SECOND, &id("dead")));
+        assert!(!detector.is_live(start + 4 * SECOND, &id("dead")));
         let later = start + 4 * SECOND;
         assert!(detector.suspects(later).is_empty() && detector.next_deadline(later).is_none());
         detector.record_heartbeat(later, &id("dead"), 7, true);
-        assert!(!detector.is_beating(later, &id("dead")));
+        assert!(!detector.is_live(later, &id("dead")));
         assert_eq!(
             (detector.suspects(later).len(), detector.next_deadline(later)),
             (1, Some(later)),
@@ -342,7 +342,7 @@ mod tests {
         assert!(detector.suspects(later).is_empty() && detector.next_deadline(later).is_none(), "it is not");
         detector.record_heartbeat(later, &id("dead"), 8, true);
         detector.record_answers(later, |_| true);
-        assert!(detector.is_beating(later, &id("dead")));
+        assert!(detector.is_live(later, &id("dead")));
     }
 
     #[test]
@@ -351,7 +351,7 @@ mod tests {
         let mut detector = FailureDetector::new(SECOND);
         live(&mut detector, start, "silent");
         let (mut unanswered_pings, mut now) = (0, start);
-        while detector.is_beating(now, &id("silent")) {
+        while detector.is_live(now, &id("silent")) {
             detector.suspect_all(now);
             for suspect_at in detector.suspects(now) {
                 unanswered_pings = detector.count_ping(now, &suspect_at);
@@ -367,12 +367,12 @@ mod tests {
         let mut detector = FailureDetector::new(SECOND);
         live(&mut detector, start, "live");
         let later = start + 100 * SECOND;
-        assert!(!detector.is_beating(later, &id("live")));
+        assert!(!detector.is_live(later, &id("live")));
         detector.resume(start + SECOND, later);
-        assert!(detector.is_beating(later + SECOND, &id("live")));
+        assert!(detector.is_live(later + SECOND, &id("live")));
         assert_eq!(detector.suspects(later).len(), 1);
         detector.resume(later + 2 * SECOND, later + 3 * SECOND);
-        assert!(!detector.is_beating(later + 3 * SECOND, &id("live")), "it was dead before");
+        assert!(!detector.is_live(later + 3 * SECOND, &id("live")), "it was dead before");
     }
 
     #[test]
@@ -388,7 +388,7 @@ mod tests {
         detector.set_watched(later, |_| false);
         assert!(detector.suspects(later + SECOND).is_empty());
         assert_eq!(detector.suspects(later + 2 * SECOND).len(), 1);
-        assert!(!detector.is_beating(later + 4 * SECOND, &id("left")));
+        assert!(!detector.is_live(later + 4 * SECOND, &id("left")));
     }
 
     #[test]

@@ -284,7 +284,7 @@ impl Driver {
         let view = Arc::clone(&shared.view.borrow());
         if news
             || liveness_changed
-            || shared.transport.read_refusals() != (view.is_token_retired, view.orphan)
+            || shared.transport.read_refusals() != (view.is_token_retired, view.orphaned_reporter)
         {
             self.idle.disturb(now);
             shared.refresh_view();
@@ -300,7 +300,7 @@ impl Driver {
     /// Decides whether the group is idle. If so, this member watches only a few others, and gossips less.
     fn update_idle_state(&mut self) {
         let now = Instant::now();
-        let live = self.known_ids.iter().filter(|id| self.detector.is_beating(now, id));
+        let live = self.known_ids.iter().filter(|id| self.detector.is_live(now, id));
         let live: BTreeSet<IncarnationMark> = live.map(incarnation_of).collect();
         let may_group_idle = !live.is_empty()
             && self.is_small()
@@ -352,7 +352,7 @@ impl Driver {
         let mut best: BTreeMap<&str, (bool, u64, SocketAddr)> = BTreeMap::new();
         let mut live_addresses = HashSet::new();
         for (id, _) in &snapshot.heartbeats {
-            let is_beating = self.detector.is_beating(now, id);
+            let is_beating = self.detector.is_live(now, id);
             let is_this_node = *id.node_id == *self.own_id.node_id;
             if is_beating && id.gossip_advertise_addr != self.own_id.gossip_advertise_addr {
                 live_addresses.insert(id.gossip_advertise_addr);
@@ -419,7 +419,7 @@ impl Driver {
             let address = suspect.gossip_advertise_addr;
             let ping_count = self.detector.count_ping(now, &suspect);
             alarm |=
-                self.detector.is_beating(now, &suspect) && self.idle.record_unanswered_pings(now, ping_count);
+                self.detector.is_live(now, &suspect) && self.idle.record_unanswered_pings(now, ping_count);
             // After the first pings a suspect gets greetings. In an idle group they alternate with pings.
             let ping_suffices =
                 ping_count <= PINGS_BEFORE_GREETING || (is_idle_group && ping_count.is_multiple_of(2));
@@ -494,8 +494,8 @@ impl Driver {
         if self.ticks <= CLIENT_GREETING_TICKS {
             self.greet_clients();
         }
-        if self.renewal.is_due(system::now(), system::wall_milliseconds()) {
-            self.run.shared.transport.renew();
+        if self.renewal.start_if_due(system::now(), system::wall_milliseconds()) {
+            self.run.shared.transport.renew_sessions();
             if self.is_small() {
                 // Greet every peer, because a peer accepts no answer from a session that it does not know.
                 self.live.iter().for_each(|address| self.greet(*address));

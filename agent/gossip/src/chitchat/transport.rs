@@ -195,7 +195,7 @@ impl TransportState {
     }
 
     /// Starts new sessions, because after a clock jump the machine may be a snapshot whose counters repeat.
-    pub(crate) fn renew(&self) {
+    pub(crate) fn renew_sessions(&self) {
         if let Ok(session) = system::random() {
             self.sealer().renew(session);
         }
@@ -218,7 +218,12 @@ impl TransportState {
     }
 
     /// Sends a poll, its reply, or a message of the mailbox.
-    pub(crate) async fn write(&self, to: SocketAddr, message: &[u8], scope: KeyScope) -> io::Result<()> {
+    pub(crate) async fn send_message(
+        &self,
+        to: SocketAddr,
+        message: &[u8],
+        scope: KeyScope,
+    ) -> io::Result<()> {
         let mut datagrams = Vec::new();
         match (scope, self.worker_sealer()) {
             (KeyScope::Group, _) => self.sealer().seal(self.now(), to, message, &mut datagrams),

@@ -47,7 +47,7 @@ pub(crate) struct PollRequest {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Listed {
+pub(crate) struct ListedMachine {
     /// The digest of the listed machine's claim.
     #[serde(rename = "s")]
     pub(crate) digest: u64,
@@ -68,7 +68,7 @@ pub(crate) struct PollReply {
     pub(crate) same: bool,
     /// The live members, and suspected clones of the polling machine.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) list: Vec<Listed>,
+    pub(crate) list: Vec<ListedMachine>,
     /// The signed claims and parameters that the polling machine lacks, as (gossip key, value).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) values: Vec<(String, String)>,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::Instant;
 
-use super::messages::{Listed, PollReply, PollRequest, digest_of_value};
+use super::messages::{ListedMachine, PollReply, PollRequest, digest_of_value};
 use crate::chitchat::transport::{KeyScope, SealedTransport, sleep_until};
 use crate::network::Wire;
 use crate::pace::{Dice, SessionRenewal};
@@ -100,8 +100,8 @@ pub(crate) async fn run(
         if *should_gossip.borrow_and_update() {
             return Ended::ModeSwitched;
         }
-        if renewal.is_due(system::now(), system::wall_milliseconds()) {
-            shared.transport.renew();
+        if renewal.start_if_due(system::now(), system::wall_milliseconds()) {
+            shared.transport.renew_sessions();
         }
         let next_deadline = poller.next_deadline();
         tokio::select! {
@@ -277,7 +277,7 @@ impl MemberPoller {
         self.open_polls.insert(poll.n, (at, Instant::now()));
         if let Some(bytes) = poll.signed(&self.shared.cluster, &self.shared.signer) {
             // A poll that cannot be sent times out and is retried elsewhere.
-            let _ = self.shared.transport.write(at, &bytes, KeyScope::Group).await;
+            let _ = self.shared.transport.send_message(at, &bytes, KeyScope::Group).await;
         }
     }
 
@@ -338,9 +338,9 @@ impl MemberPoller {
         let mut members = self.shared.knowledge().members();
         members.retain(|member| member.polls || member.address != at);
 
-        let remaining: Vec<Listed> = members
+        let remaining: Vec<ListedMachine> = members
             .iter()
-            .map(|member| Listed {
+            .map(|member| ListedMachine {
                 digest: digest_of_value(&member.value),
                 at: member.address,
                 quiet: member.polls,
@@ -372,7 +372,7 @@ impl MemberPoller {
         let known = self.shared.knowledge().members().iter().any(|member| member.address == from);
         if !known && let Some(reply) = self.shared.build_redirect(from) {
             // The peer greets again if this is lost.
-            let _ = self.shared.transport.write(from, &reply, KeyScope::Group).await;
+            let _ = self.shared.transport.send_message(from, &reply, KeyScope::Group).await;
         }
     }
 

@@ -10,7 +10,7 @@ use muster_core::types::NodeId;
 use tokio::time::Instant;
 
 use super::clients::Recognition;
-use super::messages::{Listed, PollOrReply, PollReply, PollRequest, digest_of_value, parse_message};
+use super::messages::{ListedMachine, PollOrReply, PollReply, PollRequest, digest_of_value, parse_message};
 use crate::chitchat::transport::{KeyScope, PollMessage};
 use crate::knowledge::{CLAIM, PARAMETERS};
 use crate::state::GossipState;
@@ -36,7 +36,8 @@ impl GossipState {
         if prompts.is_empty() {
             return;
         }
-        let Some(signer) = self.directory.as_ref().and_then(|directory| directory.signer.as_ref()) else {
+        let Some(signer) = self.directory_keys.as_ref().and_then(|directory| directory.signer.as_ref())
+        else {
             return;
         };
         let prompt = PollReply { prompts: true, ..PollReply::default() };
@@ -44,7 +45,7 @@ impl GossipState {
 
         for (at, key_scope) in prompts {
             // A failed send is harmless, because the prompt is repeated in the next interval.
-            let _ = self.transport.write(at, &bytes, key_scope).await;
+            let _ = self.transport.send_message(at, &bytes, key_scope).await;
         }
     }
 
@@ -55,12 +56,12 @@ impl GossipState {
         gossips: bool,
     ) -> Option<PollReply> {
         let (from, bytes, key_scope) = poll_message;
-        match parse_message(&self.cluster, &self.directory.as_ref()?.id, bytes)? {
+        match parse_message(&self.cluster, &self.directory_keys.as_ref()?.id, bytes)? {
             PollOrReply::Reply(reply) => Some(reply),
             PollOrReply::Poll(owner, poll) => {
                 if let Some(bytes) = self.build_reply((&owner, *from, *key_scope), &poll, gossips) {
                     // A lost reply is requested again.
-                    let _ = self.transport.write(*from, &bytes, *key_scope).await;
+                    let _ = self.transport.send_message(*from, &bytes, *key_scope).await;
                 }
                 None
             }
@@ -81,7 +82,7 @@ impl GossipState {
         gossips: bool,
     ) -> Option<Vec<u8>> {
         let (owner, ..) = client;
-        let signer = self.directory.as_ref()?.signer.as_ref()?;
+        let signer = self.directory_keys.as_ref()?.signer.as_ref()?;
         let now = Instant::now();
         let mut reply = PollReply { n: poll.n, quiet: !gossips, ..PollReply::default() };
         let mut values: Vec<(&str, String)> = Vec::new();
@@ -111,7 +112,7 @@ impl GossipState {
         // Add this machine's own claim. `poll.have` has the digests of the claims that the client already has.
         if let Some(published) = self.published() {
             let [(_, claim), (_, parameters)] = published.values;
-            list.push(Listed { digest: digest_of_value(&claim), at: self.address, quiet: !gossips });
+            list.push(ListedMachine { digest: digest_of_value(&claim), at: self.address, quiet: !gossips });
             if !poll.have.contains(&digest_of_value(&claim)) {
                 values.insert(0, (CLAIM, claim));
                 values.push((PARAMETERS, parameters));
@@ -149,7 +150,7 @@ impl GossipState {
         let possible_clones = possible_clones.into_iter().map(|(value, at)| (value, at, true));
         for (value, at, quiet) in members.chain(possible_clones) {
             let digest = digest_of_value(&value);
-            list.push(Listed { digest, at, quiet });
+            list.push(ListedMachine { digest, at, quiet });
             if poll.have.contains(&digest) {
                 continue;
             }

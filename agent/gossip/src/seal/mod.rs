@@ -43,7 +43,7 @@ pub use super::envelope::MAX_DATAGRAM;
 use super::envelope::{
     COOKIE_LENGTH, HASH_MASK, HEADER_LENGTH, KIND_ALARM, KIND_ANSWER, KIND_CHALLENGE, KIND_FRAGMENT,
     KIND_MISSING, KIND_PING, KIND_PONG, KIND_PROBE, KIND_RETIRED, KIND_RETIRED_BY_ORPHAN, KIND_WHOLE,
-    MAX_PAYLOAD, SessionRef, TAG_LENGTH, Unsealed, VERSION, WITH_COOKIE, nonce, read_header, read_plain,
+    MAX_PAYLOAD, SessionRef, TAG_LENGTH, Unsealed, VERSION, WITH_COOKIE, nonce, parse_plaintext, read_header,
     sequence, unseal,
 };
 use super::keys::{GossipKeys, Ring, RingKeyId};
@@ -240,7 +240,7 @@ impl Sealer {
         let mut buffer = datagram[HEADER_LENGTH..].to_vec();
         let key = ring_key.session(&self.cluster, &session_id);
         let plain = key.and_then(|key| unseal(&key, counter, &datagram[..HEADER_LENGTH], &mut buffer));
-        let Some(received) = plain.and_then(|plain| read_plain(sender, counter, plain)) else {
+        let Some(received) = plain.and_then(|plain| parse_plaintext(sender, counter, plain)) else {
             return Opened::Unreadable;
         };
         // These kinds have their own checks instead of the replay window. When two nodes contact each other at once, a
@@ -319,7 +319,7 @@ impl Sealer {
         if received.kind == KIND_FRAGMENT && received.body.get(4) != Some(&0) {
             return Opened::Dropped;
         }
-        let is_expected = self.pending.has_written_to(now, &from);
+        let is_expected = self.pending.has_recently_sent_to(now, &from);
         if !self.challenges.allow(now, from.ip(), is_expected) {
             return Opened::Dropped;
         }

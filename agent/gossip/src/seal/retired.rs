@@ -15,7 +15,7 @@ use muster_core::types::Instant;
 
 use super::{
     Datagram, HEADER_LENGTH, KIND_FRAGMENT, KIND_PROBE, KIND_RETIRED, KIND_RETIRED_BY_ORPHAN, KIND_WHOLE,
-    Opened, Sealer, SocketAddr, Unsealed, read_header, read_plain, seal_under, unseal,
+    Opened, Sealer, SocketAddr, Unsealed, parse_plaintext, read_header, seal_under, unseal,
 };
 
 impl Sealer {
@@ -33,7 +33,7 @@ impl Sealer {
         let Some(peer_key) = retired.session(&self.cluster, &peer_session) else { return Opened::Unreadable };
         let mut buffer = datagram[HEADER_LENGTH..].to_vec();
         let plain = unseal(&peer_key, counter, &datagram[..HEADER_LENGTH], &mut buffer);
-        let received = plain.and_then(|plain| read_plain(sender, counter, plain));
+        let received = plain.and_then(|plain| parse_plaintext(sender, counter, plain));
         let is_greeting = received.is_some_and(|received| match received.kind {
             KIND_WHOLE | KIND_PROBE => true,
             // Refuse only the first fragment of a message. Byte 4 is the fragment's index.

@@ -287,16 +287,21 @@ async fn a_retired_token_learns_from_an_agent_whether_a_server_is_live() {
         let old = start(GossipConfig { keys: GossipKeys::single([6; 32]), ..usual }).await;
         old.meet(member.address());
         until(&old, "it is refused", |view| view.is_token_retired).await;
-        assert_eq!(old.view().borrow().orphan, None);
+        assert_eq!(old.view().borrow().orphaned_reporter, None);
         outsiders.push(old);
     }
 
     server.shutdown().await;
     until(&agent, "the server is missed", |view| view.live().next().is_none()).await;
     outsiders.iter().for_each(|old| old.meet(agent.address()));
-    until(&outsiders[0], "no server is live", |view| view.orphan == Some(agent.address().ip())).await;
+    until(&outsiders[0], "no server is live", |view| view.orphaned_reporter == Some(agent.address().ip()))
+        .await;
     tokio::time::sleep(10 * INTERVAL).await;
-    assert_eq!(outsiders[1].view().borrow().orphan, None, "an orphan may only be cut off from the server");
+    assert_eq!(
+        outsiders[1].view().borrow().orphaned_reporter,
+        None,
+        "an orphan may only be cut off from the server"
+    );
 }
 
 #[tokio::test]

@@ -98,7 +98,7 @@ pub fn parse_validity(pem: &[u8]) -> anyhow::Result<(i64, i64)> {
 
 /// The limits for disk latency, free space and clock offset that the machine violates. Unknown values violate
 /// none.
-pub fn shortcomings(results: &SlowCheckResults, limits: &Limits) -> Vec<Why> {
+pub fn list_violated_limits(results: &SlowCheckResults, limits: &Limits) -> Vec<Why> {
     let limit_checks = [
         results.measured.yes().map(|disk| latency(disk.fdatasync_p99_micros, disk.writes, limits)),
         results.disk_free_mib.yes().map(|free| free_space(*free, &results.largest, limits)),
@@ -111,7 +111,7 @@ pub fn shortcomings(results: &SlowCheckResults, limits: &Limits) -> Vec<Why> {
 /// 0, so that others are preferred. `None` before the first measurement.
 pub fn fitness(results: &SlowCheckResults, limits: &Limits) -> Option<u8> {
     let class = super::super::class(results.measured.yes()?);
-    Some(if shortcomings(results, limits).is_empty() { class } else { 0 })
+    Some(if list_violated_limits(results, limits).is_empty() { class } else { 0 })
 }
 
 #[cfg(test)]
@@ -135,7 +135,10 @@ mod tests {
     #[test]
     fn a_limit_that_is_crossed_makes_the_lowest_class_and_says_so() {
         let limits = Limits::default();
-        assert_eq!((fitness(&results(), &limits), shortcomings(&results(), &limits)), (Some(3), vec![]));
+        assert_eq!(
+            (fitness(&results(), &limits), list_violated_limits(&results(), &limits)),
+            (Some(3), vec![])
+        );
         let slow = MachineMeasurements { fdatasync_p99_micros: 40_000, ..GOOD };
         let unsynchronised = ClockSync { synchronised: false, offset_micros: 9_000_000 };
         let off = ClockSync { synchronised: true, offset_micros: 9_000_000 };
@@ -146,14 +149,14 @@ mod tests {
             (SlowCheckResults { clock: Known::Yes(unsynchronised), ..results() }, None),
             (SlowCheckResults { disk_free_mib: Known::unknown("it", "blinded"), ..results() }, None),
         ] {
-            let messages = shortcomings(&seen, &limits);
+            let messages = list_violated_limits(&seen, &limits);
             assert_eq!(messages.first().map(|why| &*why.rule), rule);
             assert_eq!(fitness(&seen, &limits), Some(if rule.is_some() { 0 } else { 3 }), "{seen:?}");
         }
         // The operator sets the limit. With another limit, the same disk has a middle class.
         let slow = SlowCheckResults { measured: Known::Yes(slow), ..results() };
         assert_eq!(fitness(&slow, &Limits { max_fsync_ms: 50, ..limits }), Some(1));
-        let text = &shortcomings(&slow, &limits)[0].detail;
+        let text = &list_violated_limits(&slow, &limits)[0].detail;
         assert_eq!(text, "P99 of fdatasync 40.0 ms over 30 writes, limit 30 ms");
         assert_eq!(
             fitness(&SlowCheckResults { measured: Known::unknown("it", "blinded"), ..results() }, &limits),

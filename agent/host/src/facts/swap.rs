@@ -51,7 +51,7 @@ pub fn fstab_lines(content: &[u8]) -> impl Iterator<Item = (&[u8], Cow<'_, str>)
 }
 
 /// Classifies one line by fstab(5), in which the third field is the type.
-pub fn fstab_line(line: &str) -> FstabLine<'_> {
+pub fn classify_fstab_line(line: &str) -> FstabLine<'_> {
     let mut fields = line.split([' ', '\t', '\r', '\n']).filter(|field| !field.is_empty());
     match (fields.next(), fields.next(), fields.next()) {
         (None, ..) => FstabLine::Comment,
@@ -119,7 +119,7 @@ pub struct ZramDevice {
     /// Such as `zram0`.
     pub name: String,
     /// Whether it becomes swap (the default) or a mounted file system.
-    pub swap: bool,
+    pub is_swap: bool,
 }
 
 /// Parses a zram-generator.conf(5): sections `[zramN]`; `mount-point` or another `fs-type` than `swap` means
@@ -133,12 +133,12 @@ pub fn parse_zram(text: &str) -> Vec<ZramDevice> {
             // Another section gets a nameless entry, which absorbs its keys and is removed at the end.
             devices.push(ZramDevice {
                 name: if is_device { name.to_owned() } else { String::new() },
-                swap: is_device,
+                is_swap: is_device,
             });
         } else if let (Some(device), Some((key, value))) = (devices.last_mut(), line.split_once('=')) {
             match (key.trim(), value.trim()) {
-                ("mount-point", point) if !point.is_empty() => device.swap = false,
-                ("fs-type", kind) if !kind.is_empty() && kind != "swap" => device.swap = false,
+                ("mount-point", point) if !point.is_empty() => device.is_swap = false,
+                ("fs-type", kind) if !kind.is_empty() && kind != "swap" => device.is_swap = false,
                 _ => {}
             }
         }
@@ -183,7 +183,7 @@ mod tests {
             ("/dev/sda2 swap", FstabLine::Malformed),
             ("/dev/sda2 none swapfs", FstabLine::Other),
         ] {
-            assert_eq!(fstab_line(line), wanted, "{line:?}");
+            assert_eq!(classify_fstab_line(line), wanted, "{line:?}");
         }
     }
 
@@ -214,8 +214,8 @@ mod tests {
         assert_eq!(
             parse_zram(text),
             vec![
-                ZramDevice { name: "zram0".into(), swap: true },
-                ZramDevice { name: "zram1".into(), swap: false }
+                ZramDevice { name: "zram0".into(), is_swap: true },
+                ZramDevice { name: "zram1".into(), is_swap: false }
             ]
         );
         assert_eq!(parse_zram(""), vec![]);

@@ -53,7 +53,7 @@ pub fn collapse_whitespace(value: &str) -> String {
 
 /// Orders the files of all directories as systemd-sysctl and procps read them: by name, the first directory
 /// winning a name. `files` comes in the order of [`DIRECTORIES`].
-pub fn in_order(files: Vec<SysctlFile>) -> Vec<SysctlFile> {
+pub fn sort_in_boot_order(files: Vec<SysctlFile>) -> Vec<SysctlFile> {
     let mut by_name: BTreeMap<String, SysctlFile> = BTreeMap::new();
     for file in files {
         by_name.entry(file.name.clone()).or_insert(file);
@@ -96,7 +96,7 @@ mod tests {
             name: path.rsplit('/').next().unwrap().into(),
             assignments: vec![],
         };
-        let ordered = in_order(vec![
+        let ordered = sort_in_boot_order(vec![
             file("/etc/sysctl.d/50-a.conf"),
             file("/usr/lib/sysctl.d/10-b.conf"),
             file("/usr/lib/sysctl.d/50-a.conf"),

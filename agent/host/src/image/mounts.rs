@@ -58,7 +58,7 @@ impl ImageMounts {
     }
 
     /// Whether a path of the tree lies on a file system that is not part of the image.
-    pub fn hides(&self, path: &Path) -> bool {
+    pub fn is_on_volatile_mount(&self, path: &Path) -> bool {
         self.volatile.iter().any(|mount| path.starts_with(mount))
     }
 }
@@ -81,14 +81,20 @@ mod tests {
         let found = ImageMounts::beneath(TEXT, Path::new("/mnt/my image"));
         assert_eq!(found.volatile, [PathBuf::from("/proc")]);
         assert_eq!(found.shared, [PathBuf::from("/var/log")]);
-        assert!(found.hides(Path::new("/proc/1")) && !found.hides(Path::new("/process")));
+        assert!(
+            found.is_on_volatile_mount(Path::new("/proc/1"))
+                && !found.is_on_volatile_mount(Path::new("/process"))
+        );
     }
 
     #[test]
     fn of_this_machine_itself_nothing_is_foreign() {
         let found = ImageMounts::beneath(TEXT, Path::new("/"));
         assert!(found.shared.is_empty());
-        assert!(found.hides(Path::new("/dev/shm")) && !found.hides(Path::new("/etc")));
+        assert!(
+            found.is_on_volatile_mount(Path::new("/dev/shm"))
+                && !found.is_on_volatile_mount(Path::new("/etc"))
+        );
         assert_eq!(
             ImageMounts::beneath(TEXT, Path::new("/mnt")).shared,
             [PathBuf::from("/my image/var/log")]

@@ -158,7 +158,7 @@ impl Scanner<'_> {
     /// Whether a volatile mount hides the path. Unless the image is the running machine, that is reported as
     /// unchecked.
     fn check_hidden(&mut self, path: &Path) -> bool {
-        if !self.mounts.hides(path) {
+        if !self.mounts.is_on_volatile_mount(path) {
             return false;
         }
         if !self.options.is_running_root {
@@ -480,7 +480,7 @@ impl Scanner<'_> {
             SEARCHED_IN_USR.iter().chain(&["/"]).map(|path| (PathBuf::from(path), 0)).collect();
         let mut visited: BTreeSet<PathBuf> = BTreeSet::new();
         while let Some((directory, depth)) = todo.pop_first() {
-            if self.mounts.hides(&directory) || !visited.insert(directory.clone()) {
+            if self.mounts.is_on_volatile_mount(&directory) || !visited.insert(directory.clone()) {
                 continue;
             }
             if depth > DEPTH_LIMIT {

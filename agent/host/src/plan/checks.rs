@@ -75,10 +75,10 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostRequirements) 
         Check::CgroupVersion => Some(cgroup_version(live?, wanted)),
         Check::Vxlan => modules::vxlan(files, live?, wanted),
         Check::FlannelInterface => networks::judge_flannel_interface(live?, wanted),
-        Check::ServerFiles if wanted.lacking_files.is_empty() => None,
+        Check::ServerFiles if wanted.missing_server_files.is_empty() => None,
 Check::ServerFiles => live.map(|_| {
             RowResult::missing(
-                format!("this machine cannot be a server without {}", wanted.lacking_files.join(", ")),
+                format!("this machine cannot be a server without {}", wanted.missing_server_files.join(", ")),
                 "copy that from a server, or set role = \"agent\"",
             )
         }),

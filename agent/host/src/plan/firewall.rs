@@ -8,7 +8,7 @@ use muster_core::types::Known;
 use super::managed_file::managed_file;
 use super::{HostAct, HostRequirements, HostVerdict, RowResult, node_networks};
 use crate::facts::firewall::Firewall;
-use crate::ports::opens_node_port;
+use crate::ports::opens_node_only_port;
 use crate::{FIREWALLD_FILES, HostFacts, OpenPorts, render};
 
 /// The firewall's row in the host checks. `None` if no firewall is enabled, unless the settings ask to open one.
@@ -102,7 +102,7 @@ fn plan_ufw_deletions(facts: &HostFacts, rules: &[String]) -> RowResult {
     // ufw cannot change the rules of an OS image.
     let deletable = if facts.live.is_some() { musters_rules } else { None };
     let surplus =
-        deletable.into_iter().flatten().filter(|rule| opens_node_port(rule) && !rules.contains(rule));
+        deletable.into_iter().flatten().filter(|rule| opens_node_only_port(rule) && !rules.contains(rule));
     let steps: Vec<HostAct> = surplus.map(|rule| HostAct::UfwDelete { rule: rule.clone() }).collect();
     if steps.is_empty() {
         return RowResult::ok("ufw has every rule");

@@ -97,7 +97,10 @@ pub(super) fn judge_routes(live: &LiveFacts, wanted: &HostRequirements) -> Optio
         let is_for_services = wanted.networks.services.contains(&route.destination);
         let is_checked_as_overlap =
             route.gateway.is_none() && is_machine_interface(&route.interface, live, wanted);
-        !(is_flannel_route || is_for_services || is_checked_as_overlap || is_of_cluster(&route.interface))
+        !(is_flannel_route
+            || is_for_services
+            || is_checked_as_overlap
+            || is_cluster_interface(&route.interface))
     };
     let used = |route: &Route| UsedNetwork {
         label: format!("the route to {} on {}", route.destination, route.interface),
@@ -124,7 +127,7 @@ pub(super) fn judge_flannel_interface(live: &LiveFacts, wanted: &HostRequirement
         .map(|name| name.filter(|name| !present.contains(name)))
         .collect();
     let name = missing_by_role.iter().flatten().next()?;
-    let others: Vec<&str> = present.iter().copied().filter(|name| !is_of_cluster(name)).collect();
+    let others: Vec<&str> = present.iter().copied().filter(|name| !is_cluster_interface(name)).collect();
     let result = RowResult::missing(
         format!(
             "flannel-iface is {name:?}, and no interface of that name has an address here (found: {})",
@@ -142,7 +145,7 @@ pub(super) fn has_flannel(wanted: &HostRequirements) -> bool {
 }
 
 /// Whether an interface belongs to a cluster's own networking, perhaps that of an earlier k3s.
-pub(super) fn is_of_cluster(interface: &str) -> bool {
+pub(super) fn is_cluster_interface(interface: &str) -> bool {
     let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| interface.starts_with(prefix));
     let is_internal = matches!(kind_of(interface), LinkKind::Container | LinkKind::Loopback);
     has_prefix(&PLUGIN_INTERFACES) || (is_internal && !has_prefix(&FOREIGN_BRIDGES))
@@ -151,7 +154,7 @@ pub(super) fn is_of_cluster(interface: &str) -> bool {
 /// Whether an interface certainly belongs to the machine, and not to a cluster. Other plugins than flannel create
 /// interfaces of any name, so with them only the node's interface is certain.
 fn is_machine_interface(interface: &str, live: &LiveFacts, wanted: &HostRequirements) -> bool {
-    let has_machine_name = kind_of(interface) == LinkKind::Machine && !is_of_cluster(interface);
+    let has_machine_name = kind_of(interface) == LinkKind::Machine && !is_cluster_interface(interface);
     interface_name(live, wanted) == Some(interface) || (has_flannel(wanted) && has_machine_name)
 }
 

@@ -1,6 +1,6 @@
 //! Finds the programs of the host that have taken over the interfaces or the routes of pods.
 
-use super::networks::{has_flannel, is_of_cluster};
+use super::networks::{has_flannel, is_cluster_interface};
 use super::{HostRequirements, RowResult};
 use crate::LiveFacts;
 
@@ -20,7 +20,8 @@ pub(super) fn judge(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowRe
     // The source address that the kernel picks for packets to local pods shows by which interface they leave. The
     // interface of the default route is no fault, because the kernel may prefer it while the pods' bridge is empty.
     let diverted = live.addresses.yes()?.iter().find(|address| {
-        let is_expected = is_of_cluster(&address.interface) || live.route4.yes() == Some(&address.interface);
+        let is_expected =
+            is_cluster_interface(&address.interface) || live.route4.yes() == Some(&address.interface);
         live.sources_toward_pods.contains(&address.ip) && !is_expected
     })?;
     let pods = wanted.networks.pods.iter().find(|network| network.addr().is_ipv4())?;

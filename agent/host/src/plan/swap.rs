@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use muster_core::types::Known;
 
 use super::{HostAct, HostVerdict, RowResult, abbreviate_list};
-use crate::facts::swap::{FstabLine, device_of, fstab_line, fstab_lines, swap_unit};
+use crate::facts::swap::{FstabLine, classify_fstab_line, device_of, fstab_lines, swap_unit};
 use crate::{Content, FSTAB, FileFacts, FileState, HostFacts, LiveFacts, render};
 
 pub(super) fn judge(facts: &HostFacts) -> RowResult {
@@ -85,7 +85,7 @@ fn plan_fstab_edit(facts: &HostFacts, result: &mut RowResult, details: &mut Vec<
     let mut diff_lines = Vec::new();
     let mut malformed_lines = Vec::new();
     for (number, (_, text)) in fstab_lines(content.bytes()).enumerate() {
-        match fstab_line(&text) {
+        match classify_fstab_line(&text) {
             FstabLine::Swap(spec) => {
                 swap_lines.push(format!("line {} ({spec})", number + 1));
                 let line = text.trim_end();
@@ -131,10 +131,10 @@ fn plan_masks(facts: &HostFacts, result: &mut RowResult, details: &mut Vec<Strin
     let mut unit_names: BTreeSet<String> = BTreeSet::new();
     let mut masks_zram_file = false;
     for config in value_or_report(&facts.files.zram, result).into_iter().flatten() {
-        let swaps = config.devices.iter().filter(|device| device.swap);
+        let swaps = config.devices.iter().filter(|device| device.is_swap);
         unit_names.extend(swaps.map(|device| swap_unit(&format!("/dev/{}", device.name))));
         // Mask a whole zram file only if all its devices are swap. Otherwise only their units are masked, below.
-        if !config.devices.is_empty() && config.devices.iter().all(|device| device.swap) {
+        if !config.devices.is_empty() && config.devices.iter().all(|device| device.is_swap) {
             masks_zram_file |= plan_mask(&config.override_path, &config.in_etc, result);
         }
     }
@@ -161,7 +161,7 @@ fn plan_masks(facts: &HostFacts, result: &mut RowResult, details: &mut Vec<Strin
 /// masked already.
 fn list_fstab_units(facts: &HostFacts) -> Vec<String> {
     let Some(FileState::File { content, .. }) = facts.files.fstab.yes() else { return Vec::new() };
-    let unit = |line: &str| match fstab_line(line.strip_prefix(render::FSTAB_MARK).unwrap_or(line)) {
+    let unit = |line: &str| match classify_fstab_line(line.strip_prefix(render::FSTAB_MARK).unwrap_or(line)) {
         // Skip a name that is not UTF-8, because the derived unit name would be wrong. `plan_masks` also masks
         // the units that exist, and so the unit that systemd has generated for that line.
         FstabLine::Swap(spec) if !spec.contains(char::REPLACEMENT_CHARACTER) => {

@@ -58,7 +58,7 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
     }
     sysctls.insert(LiveFacts::RP_FILTER, sysctl_value(tree, LiveFacts::RP_FILTER));
     let (routes4, routes6) = (routes(tree, RouteTable::V4), routes(tree, RouteTable::V6));
-    let route4 = default_route(&routes4);
+    let route4 = default_route_interface(&routes4);
     let k3s_config = musters_keys(&Paths::under(tree.root())).unwrap_or_default();
     LiveFacts {
         container: container(tree),
@@ -73,7 +73,7 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
             .and_then(|name| tree.read_text(&format!("/proc/sys/net/ipv6/conf/{name}/accept_ra"))),
         k3s: k3s_process(tree),
         forwarding: forwarding(tree),
-        noexec: noexec(tree, Path::new(DEFAULT_DATA_DIR)),
+        noexec: find_noexec_mount(tree, Path::new(DEFAULT_DATA_DIR)),
         images_mount: images_mount(tree, Path::new(DEFAULT_DATA_DIR)),
         containerd_template: containerd_template(tree, Path::new(DEFAULT_DATA_DIR)),
         fallback_bin_dir: fallback_bin_dir(tree),
@@ -91,7 +91,7 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         is_pod_interface_taken: is_pod_interface_taken(tree.root(), route4.yes().map(String::as_str)),
         sources_toward_pods: sources_toward_pods(tree, &routes4),
         route4,
-        route6: default_route(&routes6),
+        route6: default_route_interface(&routes6),
         routes: match (routes4, routes6) {
             (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
             (v4, v6) => Known::Yes(v4.yes().into_iter().chain(v6.yes()).flatten().cloned().collect()),
@@ -135,7 +135,7 @@ pub(crate) fn routes(tree: &Tree, table: RouteTable) -> Known<Vec<Route>> {
 }
 
 /// The name of the default route's interface.
-pub(crate) fn default_route(routes: &Known<Vec<Route>>) -> Known<String> {
+pub(crate) fn default_route_interface(routes: &Known<Vec<Route>>) -> Known<String> {
     flatten(routes.as_ref().map(|routes| default_interface(routes).map(ToOwned::to_owned)))
 }
 
@@ -246,7 +246,7 @@ fn proc_mounts(tree: &Tree) -> Known<Vec<Mount>> {
 }
 
 /// The mount that forbids k3s to run its programs from its data directory.
-pub(super) fn noexec(tree: &Tree, data_dir: &Path) -> Known<String> {
+pub(super) fn find_noexec_mount(tree: &Tree, data_dir: &Path) -> Known<String> {
     // The programs are in `data`, which may be a file system of its own.
     let mount = mount_of(tree, &data_dir.join("data"));
     flatten(mount.map(|mount| mount.has_option("noexec").then(|| mount.point.display().to_string())))

@@ -98,7 +98,7 @@ fn saved_iptables(tree: &Tree, enabled: &Known<BTreeSet<String>>) -> Known<Vec<S
 }
 
 /// Whether any configuration file of multipathd excludes some disks from it. `Absent` without any configuration file.
-pub(super) fn multipath_spares_disks(tree: &Tree) -> Known<bool> {
+pub(super) fn multipath_excludes_disks(tree: &Tree) -> Known<bool> {
     let mut found = Known::Absent;
     for path in matching_files(tree, "/etc/multipath/conf.d/*.conf")
         .iter()

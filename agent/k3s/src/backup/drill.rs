@@ -169,7 +169,7 @@ pub async fn rehearse(
     {
         return Ok(Some(cause));
     }
-    if !changed.starts_k3s() {
+    if !changed.can_work_in_sandbox() {
         return Ok(None);
     }
     compare_rehearsals(settings, Some(Backup { finder, id, peers: &[] }), init, rehearsals).await
@@ -216,7 +216,7 @@ async fn rehearse_control_plane(
     flags: &Rehearsal,
 ) -> anyhow::Result<Option<String>> {
     let with_local = flags.with_local_arguments();
-    if !with_local.starts_k3s() {
+    if !with_local.can_work_in_sandbox() {
         return Ok(None);
     }
 
@@ -224,7 +224,7 @@ async fn rehearse_control_plane(
     if is_refused_argument(&cause) {
         return Ok(Some(cause));
     }
-    if !flags.starts_k3s() {
+    if !flags.can_work_in_sandbox() {
         // All flags are local, so the failure is expected, and no flag is left for a second run.
         tracing::info!("k3s refuses none of this machine's flags, and the sandbox cannot try them: {cause}");
         return Ok(None);

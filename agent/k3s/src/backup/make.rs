@@ -215,7 +215,7 @@ impl BackupMaker {
                 (summary.objects, summary.tokens, summary.revision);
         }
         anyhow::ensure!(
-            manifest.opens_with(&self.passwords),
+            manifest.can_be_decrypted_with(&self.passwords),
             "the snapshot is of another k3s token than this machine has"
         );
         let backup_file = scratch.path().join("backup");

@@ -152,7 +152,7 @@ impl Manifest {
     }
 
     /// Whether one of these passwords decrypts k3s's CAs in the backup.
-    pub fn opens_with(&self, passwords: &PasswordHistory) -> bool {
+    pub fn can_be_decrypted_with(&self, passwords: &PasswordHistory) -> bool {
         self.tokens.is_empty() || passwords.all().any(|set| self.tokens.contains(&set.id()))
     }
 }
@@ -400,7 +400,7 @@ fn read_header(from: &mut impl BufRead) -> Result<(BackupHeader, String), PackEr
 pub const HEADER_READ_BYTES: usize = MAGIC.len() + MAX_LINE_BYTES as usize;
 
 /// Reads the description from the beginning of a backup.
-pub fn about_in(mut start: &[u8]) -> Result<BackupHeader, PackError> {
+pub fn parse_header(mut start: &[u8]) -> Result<BackupHeader, PackError> {
     read_header(&mut start).map(|(about, _)| about)
 }
 
@@ -478,7 +478,7 @@ fn create_file_in(into: &Path, name: &str) -> Result<File, PackError> {
 /// directory.
 #[cfg(any(test, feature = "testing", fuzzing))]
 pub fn fuzz(input: &[u8]) {
-    let _ = about_in(input);
+    let _ = parse_header(input);
     let Ok(directory) = tempfile::tempdir() else { return };
     let inside = directory.path().join("inside");
     if fs::create_directory(&inside, 0o700).is_ok() {
@@ -571,13 +571,13 @@ mod tests {
             PasswordHistory::of(&settings)
         };
         assert!(
-            manifest.opens_with(&passwords("password")),
+            manifest.can_be_decrypted_with(&passwords("password")),
             "a cluster without a datastore of its own has none in it"
         );
         // The first digits of SHA-256 of "password".
         manifest.tokens.insert("5e884898da28".to_owned());
-        assert!(manifest.opens_with(&passwords("password")));
-        assert!(!manifest.opens_with(&passwords("another")));
+        assert!(manifest.can_be_decrypted_with(&passwords("password")));
+        assert!(!manifest.can_be_decrypted_with(&passwords("another")));
     }
 
     #[test]

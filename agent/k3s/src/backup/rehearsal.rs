@@ -144,7 +144,7 @@ impl Rehearsal {
     }
 
     /// Whether it has a release or arguments that can work in the sandbox.
-    pub fn starts_k3s(&self) -> bool {
+    pub fn can_work_in_sandbox(&self) -> bool {
         self.binary.is_some() || !self.arguments.is_empty()
     }
 }

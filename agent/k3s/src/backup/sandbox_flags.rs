@@ -46,8 +46,8 @@ impl SandboxFlags {
     pub(super) fn read(dir: &Path, manifest: &Manifest, stored_as: Encryption) -> anyhow::Result<Self> {
         // The backup's files mirror the root file system of the server that made it.
         let server = Paths { root: dir.join("files"), ..Paths::new(dir, dir) };
-        let provider_path =
-            held::written(&server, K3sRole::Server).and_then(|mut flags| flags.remove(PROVIDER)?.pop());
+        let provider_path = held::read_written_flags(&server, K3sRole::Server)
+            .and_then(|mut flags| flags.remove(PROVIDER)?.pop());
 
         let provider = match (stored_as, provider_path) {
             (Encryption::None, _) | (Encryption::K3s, None) => None,

@@ -16,7 +16,7 @@ const ROOM_BYTES: u64 = 2 << 30;
 /// there, and one that fails closed would refuse the objects that a new release writes at its start.
 pub(super) fn is_left_out(key: &[u8]) -> bool {
     let every_node_is_gone = |_: &str| true;
-    snapshot::is_of_a_machine(key, every_node_is_gone)
+    snapshot::is_stale_machine_key(key, every_node_is_gone)
         || key.starts_with(b"/registry/validatingwebhookconfigurations/")
         || key.starts_with(b"/registry/mutatingwebhookconfigurations/")
 }

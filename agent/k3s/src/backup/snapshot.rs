@@ -306,7 +306,7 @@ fn find_node(key: &[u8]) -> Option<&str> {
 }
 
 /// Whether a key belongs to one of the Nodes that are gone, or is the address of an API server.
-pub fn is_of_a_machine(key: &[u8], is_gone: impl Fn(&str) -> bool) -> bool {
+pub fn is_stale_machine_key(key: &[u8], is_gone: impl Fn(&str) -> bool) -> bool {
     find_node(key).is_some_and(is_gone) || key.starts_with(b"/registry/masterleases/")
 }
 
@@ -575,8 +575,8 @@ mod tests {
         assert_eq!(again(&|_| false), Summary { revision: 11 + REVISION_INCREMENT, ..seen.clone() });
         // The keys of lost machines are removed with them.
         assert_eq!(read_revision(&one).unwrap(), 11);
-        assert_eq!(again(&|key| is_of_a_machine(key, |name| name == "node")).objects, seen.objects);
-        let rest = again(&|key| is_of_a_machine(key, |name| name == "node1"));
+        assert_eq!(again(&|key| is_stale_machine_key(key, |name| name == "node")).objects, seen.objects);
+        let rest = again(&|key| is_stale_machine_key(key, |name| name == "node1"));
         let objects: Vec<_> = rest.objects.iter().map(|(kind, count)| (kind.as_str(), *count)).collect();
         assert_eq!(objects, [("configmaps", 1), ("example.com/things", 1), ("pods", 1), ("secrets", 1)]);
         let mut bytes = std::fs::read(&one).unwrap();

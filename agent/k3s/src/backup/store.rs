@@ -57,7 +57,7 @@ pub enum ClaimResult {
 
 /// The backup headers that were read before, by object key and size; `None` for a damaged one. A backup never changes.
 #[derive(Default)]
-pub struct DescriptionCache(BTreeMap<(String, u64), Option<BackupHeader>>);
+pub struct HeaderCache(BTreeMap<(String, u64), Option<BackupHeader>>);
 
 /// A listed backup with its header, `about`, which is `None` if it is damaged or reading it has ended in a `failure`.
 struct DescribedBackup {
@@ -159,13 +159,13 @@ impl Store {
     }
 
     /// Reads the header of a backup; `None` if it is damaged.
-    pub async fn about(&self, stored: &StoredBackup) -> Result<Option<BackupHeader>, StoreError> {
+    pub async fn read_header(&self, stored: &StoredBackup) -> Result<Option<BackupHeader>, StoreError> {
         if stored.bytes == 0 {
             return Ok(None);
         }
         let start = self.bucket.get(&self.object_key(stored), 0, pack::HEADER_READ_BYTES).await?;
         let start = start.ok_or_else(|| failed(format!("{} is gone", stored.id)))?;
-        match pack::about_in(&start) {
+        match pack::parse_header(&start) {
             Ok(about) => Ok(Some(about).filter(|about| about.id == stored.id)),
             Err(PackError::NotABackup | PackError::Damaged(_)) => Ok(None),
             Err(error) => Err(failed(format!("{}: {error}", stored.id))),
@@ -173,13 +173,13 @@ impl Store {
     }
 
     /// Lists the backups with their headers. An unreadable backup, such as an archived one, does not fail the list.
-    async fn describe_all(&self, cache: &mut DescriptionCache) -> Result<Vec<DescribedBackup>, StoreError> {
+    async fn describe_all(&self, cache: &mut HeaderCache) -> Result<Vec<DescribedBackup>, StoreError> {
         let mut all = Vec::new();
         for stored in self.list().await? {
             let key = (self.object_key(&stored), stored.bytes);
             let result = match cache.0.get(&key) {
                 Some(known) => Ok(known.clone()),
-                None => self.about(&stored).await,
+                None => self.read_header(&stored).await,
             };
             if let Ok(about) = &result {
                 cache.0.insert(key, about.clone());
@@ -196,7 +196,7 @@ impl Store {
     pub async fn read_contents(
         &self,
         named: Option<&str>,
-        cache: &mut DescriptionCache,
+        cache: &mut HeaderCache,
     ) -> Result<StoreContents, StoreError> {
         // Read the heartbeat first: if it is old, the list that follows is sure to have the last server's final
         // backup.
@@ -226,14 +226,14 @@ impl Store {
         }
         let latest_era = u64::MAX;
         if let Some(folder) = contents.find_marker_folder(latest_era, None) {
-            contents.restorer = self.restorer(&folder).await.map_err(failed)?;
+            contents.restorer = self.read_restorer(&folder).await.map_err(failed)?;
         }
         Ok(contents)
     }
 
     /// The highest sequence number of this cluster's backups.
     pub async fn find_last_sequence(&self, cluster: &ClusterId) -> Result<Option<i64>, StoreError> {
-        let all = list_intact(&self.describe_all(&mut DescriptionCache::default()).await?);
+        let all = list_intact(&self.describe_all(&mut HeaderCache::default()).await?);
         Ok(all.iter().filter(|backup| backup.cluster == *cluster).map(|backup| backup.sequence).max())
     }
 
@@ -247,7 +247,7 @@ impl Store {
     /// If the credentials may not delete, a lifecycle rule of the bucket must do it.
     pub async fn prune(&self, ca: &CaHash, now_unix: i64, except: Option<&str>) -> Result<(), StoreError> {
         let heartbeat = unless_denied(self.read_heartbeat().await)?;
-        let all = unless_denied(self.describe_all(&mut DescriptionCache::default()).await)?;
+        let all = unless_denied(self.describe_all(&mut HeaderCache::default()).await)?;
         let contents = StoreContents::of_lineage(list_intact(&all), heartbeat, Some(ca));
 
         let lineage: Vec<(&StoredBackup, &BackupHeader)> = all
@@ -285,7 +285,7 @@ impl Store {
     pub async fn read_folder(
         &self,
         cluster: &ClusterId,
-        cache: &mut DescriptionCache,
+        cache: &mut HeaderCache,
     ) -> Result<FolderSeen, StoreError> {
         let heartbeat = match self.read_heartbeat().await {
             Err(StoreError::Denied(_)) => return Ok(FolderSeen::default()),
@@ -388,7 +388,7 @@ impl Store {
 
     /// Writes the marker unconditionally, for a restore that an operator has ordered on a store that ignores
     /// conditions.
-    pub async fn claim_for_operator(&self, cluster: &str, me: &Restorer) -> Result<(), StoreError> {
+    pub async fn write_marker_unconditionally(&self, cluster: &str, me: &Restorer) -> Result<(), StoreError> {
         let text = serde_json::to_vec(me).map_err(failed)?;
         self.bucket.put(&self.marker_key(cluster), &text, WriteIf::Always).await.map(drop)
     }
@@ -410,13 +410,13 @@ impl Store {
             PutResult::ConditionFailed => Err(failed("its mark has changed")),
             // On a store without conditions no machine takes a marker over by itself, so a plain write will do.
             PutResult::ConditionUnsupported => {
-                self.claim_for_operator(cluster, &sealed).await.map(|()| ClaimResult::Unknown)
+                self.write_marker_unconditionally(cluster, &sealed).await.map(|()| ClaimResult::Unknown)
             }
         }
     }
 
     /// The machine that restored a cluster, if there is one.
-    pub async fn restorer(&self, cluster: &str) -> Result<Option<Restorer>, StoreError> {
+    pub async fn read_restorer(&self, cluster: &str) -> Result<Option<Restorer>, StoreError> {
         Ok(self.read_marker(&self.marker_key(cluster)).await?.map(|(restorer, _)| restorer))
     }
 

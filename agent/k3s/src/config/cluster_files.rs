@@ -25,11 +25,11 @@ const PRUNED: &str = "pruned";
 
 /// The original content of each file that Muster has placed or pruned; `None` if there was no such file.
 /// The second argument tells an operator what happens if they delete this state file.
-pub const REPLACED: StateFile<BTreeMap<String, Option<String>>> =
+pub const ORIGINALS: StateFile<BTreeMap<String, Option<String>>> =
     StateFile::json("revision-files.json", "the cluster's files then stay here when a revision removes them");
 
 /// The digest of what Muster last wrote, for each file whose local edits stay until the revision's text changes.
-pub const PLACED: StateFile<BTreeMap<String, String>> =
+pub const PLACED_DIGESTS: StateFile<BTreeMap<String, String>> =
     StateFile::json("revision-placed.json", "the cluster's files then replace their edited copies here");
 
 /// The path of a file. Fails if the file or its directory is a symbolic link.
@@ -73,7 +73,7 @@ pub fn read_with(paths: &Paths, revision: &Revision, name: &str) -> Option<Strin
     }
 
     let originals =
-        REPLACED.read(&paths.state_dir).assume_absent("while this record is damaged, `put` changes no file");
+        ORIGINALS.read(&paths.state_dir).assume_absent("while this record is damaged, `put` changes no file");
     match originals.unwrap_or_default().remove(name) {
         Some(original) => text::decode(original?.as_bytes()).ok(),
         None => text::read(&path_of(paths, name).ok()?, MAX_BYTES).ok()?,
@@ -89,8 +89,8 @@ pub fn put(paths: &Paths, revision: &Revision) -> anyhow::Result<()> {
     let mut pruned = revision.pruned_files();
     pruned.retain(|name| files.keys().all(|other| path_of(paths, other).ok() != path_of(paths, name).ok()));
 
-    let mut originals = REPLACED.read(state).into_result()?.unwrap_or_default();
-    let mut placed_digests = PLACED.read(state).into_result()?.unwrap_or_default();
+    let mut originals = ORIGINALS.read(state).into_result()?.unwrap_or_default();
+    let mut placed_digests = PLACED_DIGESTS.read(state).into_result()?.unwrap_or_default();
     let write =
         |path, text: &str| place::put(&[WantedFile { path, content: Secret::new(text.into()), mode: 0o600 }]);
 
@@ -101,7 +101,7 @@ pub fn put(paths: &Paths, revision: &Revision) -> anyhow::Result<()> {
         }
         let path = path_without_links(paths, &name)?;
         if placed_digests.remove(&name).is_some() {
-            PLACED.write(state, &placed_digests)?;
+            PLACED_DIGESTS.write(state, &placed_digests)?;
         }
         match original {
             Some(text) => _ = write(path, &text)?,
@@ -109,7 +109,7 @@ pub fn put(paths: &Paths, revision: &Revision) -> anyhow::Result<()> {
             None => fs::remove_synced(&path)?,
         }
         originals.remove(&name);
-        REPLACED.write(state, &originals)?;
+        ORIGINALS.write(state, &originals)?;
     }
 
     for name in pruned {
@@ -119,18 +119,18 @@ pub fn put(paths: &Paths, revision: &Revision) -> anyhow::Result<()> {
         let has_reappeared = placed_digests.get(&name).is_some_and(|mark| mark == PRUNED);
         if !originals.contains_key(&name) || has_reappeared {
             originals.insert(name.clone(), Some(text));
-            REPLACED.write(state, &originals)?;
+            ORIGINALS.write(state, &originals)?;
         }
         fs::remove_synced(&path)?;
         placed_digests.insert(name, PRUNED.to_owned());
-        PLACED.write(state, &placed_digests)?;
+        PLACED_DIGESTS.write(state, &placed_digests)?;
     }
 
     for (name, text) in files {
         let path = path_without_links(paths, name)?;
         if !originals.contains_key(name) {
             originals.insert(name.clone(), fs::read_text(&path)?);
-            REPLACED.write(state, &originals)?;
+            ORIGINALS.write(state, &originals)?;
         }
 
         let digest = FileKind::of(name).is_some_and(FileKind::keeps_edits).then(|| digest_of(text));
@@ -144,7 +144,7 @@ pub fn put(paths: &Paths, revision: &Revision) -> anyhow::Result<()> {
         write(path, text)?;
         if let Some(digest) = digest {
             placed_digests.insert(name.clone(), digest);
-            PLACED.write(state, &placed_digests)?;
+            PLACED_DIGESTS.write(state, &placed_digests)?;
         }
     }
     Ok(())
@@ -201,7 +201,7 @@ mod tests {
             put(&paths, &carrying(files)).unwrap();
             assert_eq!(read(REGISTRIES).as_deref(), Some(text));
         }
-        for file in [path_of(&paths, REGISTRIES).unwrap(), REPLACED.path(&paths.state_dir)] {
+        for file in [path_of(&paths, REGISTRIES).unwrap(), ORIGINALS.path(&paths.state_dir)] {
             assert_eq!(fs::known_entry(&file).yes().unwrap().mode() & 0o777, 0o600);
         }
         put(&paths, &Revision::default()).unwrap();

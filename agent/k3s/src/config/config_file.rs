@@ -52,7 +52,7 @@ pub fn parse_config(text: &str) -> Result<ConfigFile, YamlError> {
         token_file: text_of("token-file").map(PathBuf::from),
         inline_token: ["token", "t", "agent-token"].iter().any(|key| text_of(key).is_some()),
         cluster_reset: map.iter().any(|(key, value)| key.starts_with("cluster-reset") && !is_false(value)),
-        argument: map.iter().find_map(|(key, value)| find_deciding_argument(key, value)),
+        cluster_deciding_argument: map.iter().find_map(|(key, value)| find_deciding_argument(key, value)),
         datastore: text_of("datastore-endpoint").map_or(Datastore::Etcd, |_| Datastore::Database),
         data_dir: text_of("data-dir").or_else(|| text_of("d")).map(PathBuf::from),
         node_name: text_of("node-name"),
@@ -148,8 +148,14 @@ mod tests {
         assert_eq!((empty.server, empty.inline_token), (None, false));
         assert!(parse_config("token: abc").unwrap().inline_token);
         let argument = "etcd-arg: [force-new-cluster=true]\netcd-arg+: [quota-backend-bytes=1]\n";
-        assert_eq!(parse_config(argument).unwrap().argument.as_deref(), Some("etcd-arg: force-new-cluster"));
-        assert_eq!(parse_config("etcd-arg: [quota-backend-bytes=1]").unwrap().argument, None);
+        assert_eq!(
+            parse_config(argument).unwrap().cluster_deciding_argument.as_deref(),
+            Some("etcd-arg: force-new-cluster")
+        );
+        assert_eq!(
+            parse_config("etcd-arg: [quota-backend-bytes=1]").unwrap().cluster_deciding_argument,
+            None
+        );
         assert!(parse_config("cluster-reset-restore-path: /x").unwrap().cluster_reset);
     }
 

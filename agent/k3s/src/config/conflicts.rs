@@ -17,7 +17,7 @@ use super::extra_files::{extra_config_files, parse_k3s_variables, text_for_k3s};
 use super::own::find_operators_file;
 use super::render::is_musters_service;
 use crate::Paths;
-use crate::facts::critical_keys_of;
+use crate::facts::list_cluster_deciding_keys;
 
 /// Why no cluster may be created here; `None` if nothing conflicts, or if this machine already has or joins one. A
 /// conflict is one of these:
@@ -135,7 +135,7 @@ fn find_conflicts(
 
 /// The keys of a drop-in with which the gate would not start k3s.
 fn list_refused_in_drop_in(file: &Path, text: &str) -> [Conflict; 2] {
-    let mut refused = critical_keys_of(text);
+    let mut refused = list_cluster_deciding_keys(text);
     // An entry in parentheses is no key: it stands for a file that cannot be parsed.
     refused.retain(|key| !key.starts_with('('));
     let (movable, others) = refused.into_iter().partition(|key| MOVABLE_DROP_IN_KEYS.contains(&key.as_str()));

@@ -91,7 +91,7 @@ fn set(keys: &mut Keys, procedure: &Procedure, values: &[String]) {
 }
 
 /// The values in k3s's files. `None` unless Muster has written `config.yaml`.
-pub fn written(paths: &Paths, role: K3sRole) -> Option<FlagValues> {
+pub fn read_written_flags(paths: &Paths, role: K3sRole) -> Option<FlagValues> {
     let (keys, drop_ins) = (musters_keys(paths)?, drop_ins(paths));
     Some(
         procedures_of(role)
@@ -101,7 +101,7 @@ pub fn written(paths: &Paths, role: K3sRole) -> Option<FlagValues> {
 }
 
 /// The values in a server's response to `/v1-k3s/config`. k3s refuses a joining server with other values.
-pub fn of_server(config: &Value) -> FlagValues {
+pub fn parse_server_values(config: &Value) -> FlagValues {
     const FIELDS: [(&str, &str); 6] = [
         ("DisableCCM", "disable-cloud-controller"),
         ("DisableKubeProxy", "disable-kube-proxy"),
@@ -207,7 +207,7 @@ mod tests {
     /// A server that runs with these keys, and its settings after `hold`.
     fn held(runs: &str, drop_in: &str, mut settings: K3sSettings) -> (K3sSettings, Vec<Why>) {
         let (_root, paths) = host(&format!("{MARK}\n{runs}"));
-        let running = written(&paths, K3sRole::Server).unwrap();
+        let running = read_written_flags(&paths, K3sRole::Server).unwrap();
         write(&paths, DROP_IN, drop_in);
         let notes = hold(&running, &mut settings, K3sRole::Server, &paths);
         (settings, notes)
@@ -276,8 +276,9 @@ mod tests {
 
     #[test]
     fn a_joining_server_reads_the_values_of_the_cluster() {
-        let values =
-            of_server(&json!({ "FlannelBackend": "host-gw", "DisableNPC": false, "DisableCCM": true }));
+        let values = parse_server_values(
+            &json!({ "FlannelBackend": "host-gw", "DisableNPC": false, "DisableCCM": true }),
+        );
         let expected = json!({
             "flannel-backend": ["host-gw"], "disable-network-policy": [], "disable-cloud-controller": ["true"]
         });

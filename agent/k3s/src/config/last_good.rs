@@ -153,7 +153,7 @@ impl LastGood {
         Started::is_current(&self.paths) == Some(true)
     }
 
-    pub fn untried(&self) -> Option<UntestedSettings> {
+    pub fn find_untested_settings(&self) -> Option<UntestedSettings> {
         self.written.find_untested(self.good().as_ref(), || self.runs_written_flags())
     }
 

@@ -63,7 +63,7 @@ fn is_chosen_by_setting(text: &str) -> bool {
 
 /// The drop-in's text for Muster's record of the files with which k3s started, but only if the setting made the
 /// choice. An older Muster does not know the drop-in, so after a downgrade it would take the entry for a change.
-pub(super) fn read_if_set(paths: &Paths) -> Result<Option<String>, fs::FsError> {
+pub(super) fn read_if_chosen_by_setting(paths: &Paths) -> Result<Option<String>, fs::FsError> {
     Ok(fs::read_text(&path(paths))?.filter(|text| is_chosen_by_setting(text)))
 }
 
@@ -99,7 +99,7 @@ fn note_earlier_choice(paths: &Paths) -> anyhow::Result<&'static str> {
 }
 
 fn render(paths: &Paths, role: K3sRole) -> anyhow::Result<String> {
-    let operator_config = KubeletConfig::read(paths, Layers::Owners)?;
+    let operator_config = KubeletConfig::read(paths, Layers::OperatorOnly)?;
     if reserves_memory(&operator_config) {
         return Ok(String::new());
     }
@@ -143,7 +143,7 @@ pub enum MissingReserve {
 }
 
 pub fn find_missing(paths: &Paths, setting: Option<bool>) -> Option<MissingReserve> {
-    let operator_config = KubeletConfig::read(paths, Layers::Owners).ok()?;
+    let operator_config = KubeletConfig::read(paths, Layers::OperatorOnly).ok()?;
 
     if setting == Some(false) || reserves_memory(&operator_config) {
         None
@@ -199,7 +199,7 @@ mod tests {
             write_drop_in(&paths, K3sRole::Server, choice).unwrap();
             assert_eq!(is_on(&paths), Known::Yes(reserves), "{choice:?}");
             assert_eq!(text(&paths).contains("kubeReserved"), reserves, "{choice:?}");
-            assert_eq!(read_if_set(&paths).unwrap().is_some(), restarts, "{choice:?}");
+            assert_eq!(read_if_chosen_by_setting(&paths).unwrap().is_some(), restarts, "{choice:?}");
         }
     }
 

@@ -171,15 +171,15 @@ fn list_ignored_keys(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
     warnings
 }
 
-pub fn kept_file(paths: &Paths) -> PathBuf {
+pub fn user_file_path(paths: &Paths) -> PathBuf {
     paths.config_dir().join(USER_FILE)
 }
 
 /// Writes `config.user.yaml` for an adopted machine, whose k3s another installer set up.
-pub fn write_kept(paths: &Paths, keys: &BTreeMap<String, Value>) -> Result<(), FsError> {
+pub fn write_user_file(paths: &Paths, keys: &BTreeMap<String, Value>) -> Result<(), FsError> {
     let text = format!("# This machine's own flags of k3s. Muster adds them to config.yaml.\n{}", yaml(keys));
     fs::create_directory(&paths.config_dir(), 0o755)?;
-    fs::write_atomic(&kept_file(paths), text.as_bytes(), 0o600)
+    fs::write_atomic(&user_file_path(paths), text.as_bytes(), 0o600)
 }
 
 /// Parses the operator's file. `None` if it is missing or unreadable; `unreadable.rs` reports an unreadable file.
@@ -414,7 +414,7 @@ pub(crate) mod tests {
             write(&paths, "etc/rancher/k3s/config.user.yaml", WRITTEN);
             assert!(read_operators_file(&paths).unwrap().keys.contains_key("kubelet-arg"));
             preserve_operators_config(&paths.config()).unwrap();
-            assert_eq!(fs::read_text(&kept_file(&paths)).unwrap().as_deref(), Some(WRITTEN));
+            assert_eq!(fs::read_text(&user_file_path(&paths)).unwrap().as_deref(), Some(WRITTEN));
         }
     }
 }

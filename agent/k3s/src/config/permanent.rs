@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use muster_config::{DATABASE_FLAG, PermanentFlags, items};
 use muster_core::config::discovery::Cidr;
-use muster_core::config::k3s_flags::is_kept_for_life;
+use muster_core::config::k3s_flags::is_immutable_flag;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::fault::StartHazard;
 use muster_core::types::CaHash;
@@ -115,7 +115,7 @@ impl Permanent {
     /// Records the flags of a k3s that serves, unless its files have changed since it started. Returns
     /// whether anything is new.
     pub fn record_flags(&mut self, paths: &Paths, role: K3sRole) -> bool {
-        let Some(flags_in_files) = held::written(paths, role) else { return false };
+        let Some(flags_in_files) = held::read_written_flags(paths, role) else { return false };
         if flags_in_files == self.flags {
             return false;
         }
@@ -128,7 +128,7 @@ impl Permanent {
     }
 
     /// Takes the flags of the server that this one joins.
-    pub fn join_with(&mut self, flags: FlagValues) {
+    pub fn adopt_flags_of_server(&mut self, flags: FlagValues) {
         self.flags.extend(flags);
     }
 
@@ -176,7 +176,7 @@ fn permanent_keys(keys: BTreeMap<String, Value>) -> BTreeMap<String, String> {
         texts.join(",")
     };
     keys.iter()
-        .filter(|(key, _)| is_kept_for_life(key))
+        .filter(|(key, _)| is_immutable_flag(key))
         .map(|(key, value)| (key.clone(), text(value)))
         .collect()
 }
@@ -233,7 +233,7 @@ mod tests {
         fs::create_directory(&tls, 0o700).unwrap();
         fs::write_atomic(&tls.join("server-ca.crt"), new.pem(), 0o600).unwrap();
         let seen = |certificate: &CaHash| {
-            let ledger = GateLedger { certificate: Some(certificate.clone()), ..GateLedger::default() };
+            let ledger = GateLedger { ca_hash: Some(certificate.clone()), ..GateLedger::default() };
             gate_facts(&paths, Known::Yes(ledger)).disk.ca
         };
         assert_eq!(seen(old.hash()), Known::Yes(old.hash().clone()), "the gate lets its server start");

@@ -23,7 +23,7 @@ pub fn path(paths: &Paths) -> PathBuf {
 
 /// Writes or removes Muster's kubelet drop-in. Returns the [`total_period`].
 pub fn put(paths: &Paths, default_period: Duration) -> anyhow::Result<Duration> {
-    let config = KubeletConfig::read(paths, Layers::Owners)?;
+    let config = KubeletConfig::read(paths, Layers::OperatorOnly)?;
     let logind_file = fs::known_there(&paths.root.join(LOGIND_FILE.trim_start_matches('/'))).into_result()?;
 
     let fields = render(&config, default_period);

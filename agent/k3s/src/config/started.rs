@@ -16,7 +16,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::cluster_files::REPLACED;
+use super::cluster_files::ORIGINALS;
 use super::config_file::read_mapping;
 use super::extra_files::{extra_config_files, text_for_k3s};
 use super::own::drop_ins;
@@ -80,7 +80,7 @@ impl Started {
         // Add the files that the cluster distributes. Machine-local files are left out, because older records lack
         // them and they would look like a change.
         let distributed_files =
-            REPLACED.read(&paths.state_dir).assume_absent("a damaged state file is reported elsewhere");
+            ORIGINALS.read(&paths.state_dir).assume_absent("a damaged state file is reported elsewhere");
         for name in distributed_files.unwrap_or_default().into_keys() {
             let is_already_hashed =
                 matches!(FileKind::of(&name), Some(FileKind::Registries | FileKind::DropIn));
@@ -90,7 +90,7 @@ impl Started {
                 entries.insert(name, short_hash(&content.unwrap_or_default()));
             }
         }
-        let reserve = super::memory_reserve::read_if_set(paths).ok()?;
+        let reserve = super::memory_reserve::read_if_chosen_by_setting(paths).ok()?;
         entries.extend(reserve.map(|text| ("host.memory-reserve".to_owned(), short_hash(text.as_bytes()))));
         let binary = fs::known_metadata(&paths.binary).assume_absent("this function then returns None")?;
         let binary_identity = format!("{}-{}-{}", binary.ino(), binary.size(), binary.mtime());

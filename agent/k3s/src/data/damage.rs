@@ -109,7 +109,7 @@ pub fn find(paths: &Paths, scope: Scope) -> DamageSeen {
         let reads_large_files =
             scope.reads_large_files || checks.iter().any(|check| matches!(check, Ok(Some(_))));
         let checked = check_etcd(data, Scope { reads_large_files, ..scope });
-        seen.is_log_in_doubt = !checked.as_ref().is_ok_and(|check| check.is_wal_verified);
+        seen.is_log_unverified = !checked.as_ref().is_ok_and(|check| check.is_wal_verified);
         checks.insert(0, checked.map(|check| check.damage));
     }
     for found in checks.into_iter().filter_map(Result::transpose) {
@@ -391,7 +391,7 @@ fn check_etcd(data: &Path, scope: Scope) -> Result<EtcdCheck, Unread> {
     } else if applied_index.unwrap_or_default() < required_index {
         Some((database, "lacks data that etcd's log no longer has"))
     } else if let Some(path) = broken_snapshot
-        && wal::gapless_after(&log).map_err(unread(&log))? > snapshot_index
+        && wal::find_last_gap_end(&log).map_err(unread(&log))? > snapshot_index
     {
         Some((path, "fails its check, and etcd's log cannot replace it"))
     } else {
@@ -408,7 +408,7 @@ fn find_newest_snapshot(files: &[PathBuf]) -> Result<(u64, Option<PathBuf>), Unr
         let stem = name(path).trim_end_matches(".broken").strip_suffix(".snap");
         let index = stem.and_then(|stem| u64::from_str_radix(stem.split_once('-')?.1, 16).ok());
         let Some(index) = index else { continue };
-        match read(path)?.map(|content| wal::is_whole_snapshot(&content)) {
+        match read(path)?.map(|content| wal::is_intact_snapshot(&content)) {
             Some(true) if index >= newest => (newest, broken) = (index, None),
             Some(false) => broken = Some(path.clone()),
             _ => {}

@@ -24,7 +24,7 @@ const IDENTITY_DIRECTORIES: [&str; 3] = ["server/db/etcd", "server/tls", "agent"
 
 /// The first file system that the data needs and that is not known to be mounted. Checks for a dangling symlink,
 /// then the recorded mount points, then the configured ones. A failed read counts as a missing mount.
-pub fn missing(paths: &Paths) -> Option<MissingMount> {
+pub fn find_missing_mount(paths: &Paths) -> Option<MissingMount> {
     let recorded = RECORD.read(&paths.state_dir).into_result().map(Option::unwrap_or_default);
     let record_file = RECORD.path(&paths.state_dir);
     let unrecorded = |path| MissingMount { path, recorded_in: None, unread: None };
@@ -63,7 +63,7 @@ pub fn record(paths: &Paths) {
     let directories = resolve_identity_directories(paths);
     data_mounts.retain(|point| holds_any(point, &directories));
     // A recorded file system that is missing now must stay in the record.
-    let lacks_recorded_mount = || missing(paths).is_some_and(|mount| mount.recorded_in.is_some());
+    let lacks_recorded_mount = || find_missing_mount(paths).is_some_and(|mount| mount.recorded_in.is_some());
     if data_mounts != recorded.unwrap_or_default() && !lacks_recorded_mount() {
         RECORD.try_write(&paths.state_dir, &data_mounts);
     }
@@ -156,7 +156,7 @@ mod tests {
         }
 
         fn missing(&self) -> Option<(PathBuf, bool)> {
-            missing(&self.paths).map(|mount| (mount.path, mount.recorded_in.is_some()))
+            find_missing_mount(&self.paths).map(|mount| (mount.path, mount.recorded_in.is_some()))
         }
     }
 
@@ -218,7 +218,7 @@ mod tests {
             record(&host.paths);
             fs::remove(&host.paths.root.join(file)).unwrap();
             host.write(&format!("{file}/in-the-way"), "");
-            let mount = missing(&host.paths).expect(file);
+            let mount = find_missing_mount(&host.paths).expect(file);
             assert!(mount.hides_data(true, false) && !mount.hides_data(true, true), "{file}");
             assert!(mount.why().detail.contains(file), "{:?}", mount.why());
         }

@@ -28,7 +28,7 @@ pub type Entries = BTreeMap<String, Vec<u8>>;
 
 /// Builds the entry for the `wanted` passwords, by re-encrypting the newest entry that a password in `history` can
 /// decrypt. The `passwd` file inside the entry gets the wanted passwords, too.
-pub fn entry_for(
+pub fn build_entry_for(
     wanted: &Passwords,
     entries: &Entries,
     history: &PasswordHistory,
@@ -93,13 +93,13 @@ pub fn for_restore(
     wanted: &[&Passwords],
     history: &PasswordHistory,
 ) -> anyhow::Result<Entries> {
-    if !history.has_changed() || entries.is_empty() {
+    if !history.was_rotated() || entries.is_empty() {
         return Ok(entries);
     }
     let entry = |passwords: &&Passwords| -> anyhow::Result<(String, Vec<u8>)> {
         let value = match entries.get(&passwords.id()) {
             Some(value) => value.clone(),
-            None => entry_for(passwords, &entries, history)?,
+            None => build_entry_for(passwords, &entries, history)?,
         };
         Ok((passwords.id(), value))
     };
@@ -128,7 +128,7 @@ mod tests {
     fn the_new_entry_has_the_same_keys_and_only_the_new_passwords() {
         let (history, entries) = after_a_leak();
         let new = history.newest();
-        let value = entry_for(new, &entries, &history).unwrap();
+        let value = build_entry_for(new, &entries, &history).unwrap();
         assert!(history.all().skip(1).all(|old| decrypt(&old.server, &value).is_none()));
         let files: Value = serde_json::from_slice(&decrypt(&new.server, &value).unwrap()).unwrap();
         assert_eq!(files["ServerCAKey"]["Content"], "a2V5");

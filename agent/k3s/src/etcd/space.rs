@@ -44,7 +44,7 @@ impl EtcdReader<'_> {
     }
 
     /// Adds the Node name to each member id in `full_members`.
-    pub async fn name_alarms(&self, full_members: &[u64]) -> anyhow::Result<Vec<Alarm>> {
+    pub async fn list_alarms_with_nodes(&self, full_members: &[u64]) -> anyhow::Result<Vec<Alarm>> {
         if full_members.is_empty() {
             return Ok(Vec::new());
         }

@@ -49,27 +49,33 @@ fn health_is_true_false_or_not_said() {
 #[test]
 fn variables_are_found_where_they_are_set() {
     let text = "# K3S_TOKEN=no\nK3S_URL='https://x'\nexport K3S_TOKEN=abc\nHTTP_PROXY=x\n";
-    assert_eq!(variables_of(text), ["K3S_TOKEN", "K3S_URL"]);
+    assert_eq!(find_conflicting_unit_settings(text), ["K3S_TOKEN", "K3S_URL"]);
     let unit = "[Service]\nEnvironment=\"K3S_CLUSTER_INIT=true\" A=b\nExecStart=\nExecStart = /usr/local/bin/k3s server\nExecStartPre=/bin/true\n";
-    assert_eq!(variables_of(unit), ["ExecStart", "K3S_CLUSTER_INIT"]);
-    assert_eq!(variables_of("[Service]\nLimitNOFILE=5\n# see K3S_ docs\n"), Vec::<String>::new());
+    assert_eq!(find_conflicting_unit_settings(unit), ["ExecStart", "K3S_CLUSTER_INIT"]);
+    assert_eq!(
+        find_conflicting_unit_settings("[Service]\nLimitNOFILE=5\n# see K3S_ docs\n"),
+        Vec::<String>::new()
+    );
 }
 
 #[test]
 fn critical_keys_of_a_drop_in_are_named() {
     assert_eq!(
-        critical_keys_of("node-label: [a=b]\ncluster-init: true\ntoken: x\n"),
+        list_cluster_deciding_keys("node-label: [a=b]\ncluster-init: true\ntoken: x\n"),
         ["cluster-init", "token"]
     );
-    assert_eq!(critical_keys_of("kubelet-arg+: [x]\n"), Vec::<String>::new());
+    assert_eq!(list_cluster_deciding_keys("kubelet-arg+: [x]\n"), Vec::<String>::new());
     let arguments = "etcd-arg+: [quota-backend-bytes=1, --Force-New-Cluster=true]\nkube-apiserver-arg: etcd_prefix=/x\ni: a\n";
     assert_eq!(
-        critical_keys_of(arguments),
+        list_cluster_deciding_keys(arguments),
         ["etcd-arg: force-new-cluster", "i", "kube-apiserver-arg: etcd-prefix"]
     );
-    assert_eq!(critical_keys_of("etcd-arg: [quota-backend-bytes=1]"), Vec::<String>::new());
-    assert_eq!(critical_keys_of("cluster-init: [true"), ["(unreadable)"]);
-    assert_eq!(critical_keys_of("\"cluster-reset\\nall is well\": 1"), ["cluster-reset all is well"]);
+    assert_eq!(list_cluster_deciding_keys("etcd-arg: [quota-backend-bytes=1]"), Vec::<String>::new());
+    assert_eq!(list_cluster_deciding_keys("cluster-init: [true"), ["(unreadable)"]);
+    assert_eq!(
+        list_cluster_deciding_keys("\"cluster-reset\\nall is well\": 1"),
+        ["cluster-reset all is well"]
+    );
 }
 
 fn unit(active: &str) -> Known<UnitState> {

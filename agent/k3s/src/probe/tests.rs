@@ -29,7 +29,7 @@ impl Init for Scripted {
         assert_eq!(services, ["k3s", "k3s-agent"]);
         vec![self.server.clone(), self.agent.clone()]
     }
-    async fn reread(&self, _: &str) -> Result<(), InitError> {
+    async fn reload_service(&self, _: &str) -> Result<(), InitError> {
         unreachable!("a probe changes nothing")
     }
     async fn reload(&self) -> Result<(), InitError> {
@@ -226,10 +226,10 @@ async fn a_companys_own_ca_is_no_data_of_a_cluster() {
         probe(&paths, init, Ports::default()).0.read().await
     };
     let facts = look().await;
-    assert!(facts.disk.ca.yes().is_some() && facts.left_by_a_server().is_absent(), "{facts:?}");
+    assert!(facts.disk.ca.yes().is_some() && facts.has_run_server().is_absent(), "{facts:?}");
     // k3s signs this certificate with the CA at its first start.
     put(&tls.join("client-admin.crt"), "");
-    assert!(look().await.left_by_a_server().yes().is_some());
+    assert!(look().await.has_run_server().yes().is_some());
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use super::fetch::{checksum_file, sum_of_file, transfer_to_part_file};
 use super::peers::{self, Peers};
 use super::transfer::{AttemptError, Progress, write_error};
-use super::{Arch, Location, Origin, list_origins, plan_download, sum_of, verified};
+use super::{Arch, Location, Origin, find_listed_checksum, list_origins, plan_download, verified};
 use crate::Paths;
 
 const STEM: &str = "k3s-airgap-images";
@@ -118,22 +118,27 @@ async fn try_source(
 ) -> Result<Fetched, AttemptError> {
     let binary =
         plan_download(source, super::is_directory(source), settings, arch).map_err(AttemptError::Source)?;
-    let refuse = |cause: &str| AttemptError::Read { place: binary.sums.to_string(), cause: cause.to_owned() };
+    let refuse =
+        |cause: &str| AttemptError::Read { place: binary.checksum_file.to_string(), cause: cause.to_owned() };
     // A checksum that is known in advance protects the binary from a malicious mirror. Images run as root too, so
     // the mirror's own checksum file must then not be trusted for the archive.
-    let has_untrusted_sums = matches!(&binary.sums, Location::Url(url) if !is_trusted(url, settings));
+    let has_untrusted_sums =
+        matches!(&binary.checksum_file, Location::Url(url) if !is_trusted(url, settings));
     if binary.known_sum.is_some() && has_untrusted_sums {
         return Err(refuse("a mirror's checksum file does not verify an archive; set k3s.checksums"));
     }
     let sums = checksum_file(&binary).await?;
     let listed: Vec<&str> = binary.names.iter().map(String::as_str).collect();
-    if sum_of(&sums, &listed).is_none_or(|sum| sum.as_str() != binary_sum) {
+    if find_listed_checksum(&sums, &listed).is_none_or(|sum| sum.as_str() != binary_sum) {
         return Err(refuse("it is that of another release"));
     }
     let mut failure = None;
     for name in file_names(arch) {
         // A checksum file with only a bare sum yields the binary's sum for any name.
-        let Some(wanted) = sum_of(&sums, &[&name]).filter(|sum| sum.as_str() != binary_sum) else { continue };
+        let Some(wanted) = find_listed_checksum(&sums, &[&name]).filter(|sum| sum.as_str() != binary_sum)
+        else {
+            continue;
+        };
         let from = binary.artefact.beside(&name);
         let part = data_dir.join(format!("agent/.muster-images-{}.part", &wanted.as_str()[..16]));
         if let Err(error) =
@@ -150,8 +155,10 @@ async fn try_source(
         }
         return Ok(Fetched { part, name, sha256: wanted });
     }
-    let unlisted =
-        || AttemptError::NotListed { place: binary.sums.to_string(), name: format!("{STEM}-{arch}.tar.zst") };
+    let unlisted = || AttemptError::NotListed {
+        place: binary.checksum_file.to_string(),
+        name: format!("{STEM}-{arch}.tar.zst"),
+    };
     Err(failure.unwrap_or_else(unlisted))
 }
 

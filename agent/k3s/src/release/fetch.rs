@@ -24,7 +24,9 @@ use tokio::sync::watch;
 use super::peers::{self, Peers};
 pub use super::transfer::{AttemptError, Progress};
 use super::transfer::{copy, download, get, read_error, unreadable, write_error};
-use super::{Arch, Download, Location, Origin, check_elf, list_origins, plan_download, sum_of, verified};
+use super::{
+    Arch, Download, Location, Origin, check_elf, find_listed_checksum, list_origins, plan_download, verified,
+};
 use crate::facts::parse_version;
 use crate::upgrade::kept;
 
@@ -246,7 +248,8 @@ async fn take_from_source(
         .map_err(AttemptError::Source)?;
     let checksum_timeout = if verified_binary.is_some() { CHECKSUM_TIMEOUT } else { Duration::MAX };
     let answer = tokio::time::timeout(checksum_timeout, wanted_sum(&candidate)).await;
-    let sha256 = answer.map_err(|_| unreadable(&candidate.sums.to_string(), "it does not answer"))??;
+    let sha256 =
+        answer.map_err(|_| unreadable(&candidate.checksum_file.to_string(), "it does not answer"))??;
     if let Some(installed) = verified_binary.filter(|installed| *installed.sha256() == sha256) {
         return Ok(installed.clone());
     }
@@ -349,15 +352,16 @@ pub async fn wanted_sum(candidate: &Download) -> Result<Sha256, AttemptError> {
     if let Some(known_sum) = &candidate.known_sum {
         return Ok(known_sum.clone());
     }
-    let place = candidate.sums.to_string();
+    let place = candidate.checksum_file.to_string();
     let text = checksum_file(candidate).await?;
     let names: Vec<&str> = candidate.names.iter().map(String::as_str).collect();
-    sum_of(&text, &names).ok_or_else(|| AttemptError::NotListed { place, name: names[0].to_owned() })
+    find_listed_checksum(&text, &names)
+        .ok_or_else(|| AttemptError::NotListed { place, name: names[0].to_owned() })
 }
 
 pub async fn checksum_file(candidate: &Download) -> Result<String, AttemptError> {
-    let place = candidate.sums.to_string();
-    Ok(match &candidate.sums {
+    let place = candidate.checksum_file.to_string();
+    Ok(match &candidate.checksum_file {
         Location::File(path) => match fs::read_text(path) {
             Ok(Some(text)) => text,
             Ok(None) => return Err(missing_checksum_error(path, candidate)),

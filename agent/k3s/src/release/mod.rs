@@ -49,7 +49,7 @@ impl Arch {
     }
 
     /// Name of the checksum file in a release.
-    pub fn sums(self) -> &'static str {
+    pub fn checksum_file_name(self) -> &'static str {
         match self {
             Arch::Amd64 => "sha256sum-amd64.txt",
             Arch::Arm64 => "sha256sum-arm64.txt",
@@ -118,7 +118,7 @@ pub fn check_elf(head: &[u8], wanted: Arch) -> Result<(), ElfError> {
 /// The sum of the first of these names that a checksum file lists: lines of `<64 hex>  <name>`, as
 /// `sha256sum` writes them, or `SHA256 (<name>) = <64 hex>`, as BSD's tools do. A file that contains only a bare
 /// sum matches any name.
-pub fn sum_of(text: &str, names: &[&str]) -> Option<Sha256> {
+pub fn find_listed_checksum(text: &str, names: &[&str]) -> Option<Sha256> {
     let lines = || text.trim_start_matches('\u{feff}').lines().map(str::trim).filter(|line| !line.is_empty());
     let line_for = |wanted: &str| {
         lines().find_map(|line| {
@@ -238,7 +238,7 @@ pub struct Download {
     /// The sum, where it is known without a checksum file.
     pub known_sum: Option<Sha256>,
     /// The checksum file.
-    pub sums: Location,
+    pub checksum_file: Location,
     /// Names under which the checksum file may list the binary, in order.
     pub names: Vec<String>,
 }
@@ -275,7 +275,7 @@ pub fn plan_download(
         }
     };
     let sums = match &settings.checksums {
-        None => artefact.beside(arch.sums()),
+        None => artefact.beside(arch.checksum_file_name()),
         Some(BinarySource::Path(path)) => Location::File(path.clone()),
         Some(BinarySource::Url(url)) => Location::Url(url.clone()),
     };
@@ -296,7 +296,7 @@ pub fn plan_download(
     if names[0] != arch.asset() {
         names.push(arch.asset().to_owned());
     }
-    Ok(Download { artefact, known_sum, sums, names })
+    Ok(Download { artefact, known_sum, checksum_file: sums, names })
 }
 
 /// `<base>/<version>`, with the version's `+` percent-encoded.
@@ -339,17 +339,17 @@ mod tests {
     fn the_sum_is_that_of_the_binary_and_not_of_the_images() {
         let (a, b) = ("a".repeat(64), "b".repeat(64));
         let text = format!("{a}  k3s-airgap-images-amd64.tar\n{b}  k3s\n");
-        assert_eq!(sum_of(&text, &["k3s"]).unwrap().as_str(), b);
-        assert_eq!(sum_of(&text, &["k3s-v1.33", "k3s"]).unwrap().as_str(), b);
-        assert_eq!(sum_of(&format!("{b} *./dist/k3s\n"), &["k3s"]).unwrap().as_str(), b);
-        assert_eq!(sum_of(&text, &["k3s-arm64"]), None);
-        assert_eq!(sum_of("short  k3s\n", &["k3s"]), None);
-        assert_eq!(sum_of("<html>", &["k3s"]), None);
+        assert_eq!(find_listed_checksum(&text, &["k3s"]).unwrap().as_str(), b);
+        assert_eq!(find_listed_checksum(&text, &["k3s-v1.33", "k3s"]).unwrap().as_str(), b);
+        assert_eq!(find_listed_checksum(&format!("{b} *./dist/k3s\n"), &["k3s"]).unwrap().as_str(), b);
+        assert_eq!(find_listed_checksum(&text, &["k3s-arm64"]), None);
+        assert_eq!(find_listed_checksum("short  k3s\n", &["k3s"]), None);
+        assert_eq!(find_listed_checksum("<html>", &["k3s"]), None);
         // As other tools and editors write them.
         for text in [format!("SHA256 (k3s) = {b}\n"), format!("\u{feff}{b}  k3s\r\n"), format!("{b}\n")] {
-            assert_eq!(sum_of(&text, &["k3s"]).unwrap().as_str(), b, "{text}");
+            assert_eq!(find_listed_checksum(&text, &["k3s"]).unwrap().as_str(), b, "{text}");
         }
-        assert_eq!(sum_of(&format!("{a}\n{b}\n"), &["k3s"]), None, "whose is which?");
+        assert_eq!(find_listed_checksum(&format!("{a}\n{b}\n"), &["k3s"]), None, "whose is which?");
     }
 
     fn settings(checksums: Option<BinarySource>) -> K3sSettings {
@@ -359,7 +359,7 @@ mod tests {
     #[test]
     fn every_source_leads_to_its_file_and_its_sums() {
         let plain = settings(None);
-        let show = |c: Download| (c.artefact.to_string(), c.sums.to_string(), c.names.join(","));
+        let show = |c: Download| (c.artefact.to_string(), c.checksum_file.to_string(), c.names.join(","));
         let path = |p: &str| BinarySource::Path(p.into());
         assert_eq!(
             show(plan_download(&path("/opt/k3s"), true, &plain, Arch::Arm64).unwrap()),
@@ -380,7 +380,7 @@ mod tests {
         );
         let own = settings(Some(path("/etc/muster/sums")));
         assert_eq!(
-            plan_download(&url, false, &own, Arch::Amd64).unwrap().sums.to_string(),
+            plan_download(&url, false, &own, Arch::Amd64).unwrap().checksum_file.to_string(),
             "/etc/muster/sums"
         );
     }

@@ -70,7 +70,7 @@ pub fn has_keys(paths: &Paths) -> Option<bool> {
     let exists = |name: &&str| {
         fs::known_there(&paths.data_dir.join(name)).assume_absent("the result is then `None`").is_some()
     };
-    match key_file::count(paths) {
+    match key_file::count_keys(paths) {
         Known::Yes(1..) => Some(true),
         Known::Yes(0) | Known::Absent => {
             let has_started = ["server/cred/passwd", "server/token"].iter().all(exists);
@@ -89,7 +89,7 @@ pub fn as_configured(paths: &Paths) -> Option<bool> {
 pub struct ServerFlags {
     pub encrypts: bool,
     /// The flags whose change needs a manual procedure.
-    pub held: FlagValues,
+    pub manual_change_flags: FlagValues,
 }
 
 pub async fn fetch_server_flags(
@@ -102,7 +102,7 @@ pub async fn fetch_server_flags(
     let trust = Trust::Only(ca.pinned_pem());
     let credentials = Credentials::Password { user: "node", password: agent_password };
     let timeout = crate::supervisor::TIMEOUT;
-    let request = HttpRequest { url: &url, trust: &trust, credentials, timeout, most_bytes: 1 << 20 };
+    let request = HttpRequest { url: &url, trust: &trust, credentials, timeout, max_body_bytes: 1 << 20 };
     let failed = format!("cannot ask {base} for the cluster's flags");
     let answer = http.get(&request).await.with_context(|| failed.clone())?;
     ensure!(answer.status == 200, "{failed}: it answers {}: {}", answer.status, answer.excerpt());
@@ -110,7 +110,7 @@ pub async fn fetch_server_flags(
     let Some(encrypts) = config["EncryptSecrets"].as_bool() else {
         bail!("{failed}: its answer has another form")
     };
-    Ok(ServerFlags { encrypts, held: held::of_server(&config) })
+    Ok(ServerFlags { encrypts, manual_change_flags: held::parse_server_values(&config) })
 }
 
 /// Reports that the setting was removed from a cluster that has keys.
@@ -153,7 +153,7 @@ impl EncryptionApi<'_> {
     /// have it. So Muster disables encryption again after that `Prepare`. Disabling changes the key file, whose hash
     /// k3s checks, so the following `Rotate` must be forced. With a single key, repeating `Rotate` does no harm.
     pub async fn run_step(&self, step: KeyStep) -> anyhow::Result<()> {
-        let key_count = key_file::count(self.paths).into_result()?;
+        let key_count = key_file::count_keys(self.paths).into_result()?;
         let force = step == KeyStep::Rotate && key_count == Some(1);
         self.call("encrypt/config", Some(json!({ "stage": step, "force": force }))).await?;
         if step == KeyStep::Prepare && key_count == Some(0) {
@@ -178,7 +178,7 @@ impl EncryptionApi<'_> {
         let url = format!("{}/v1-k3s/{path}", server_url(self.loopback));
         let credentials = Credentials::Password { user: "server", password: self.password };
         let request =
-            HttpRequest { url: &url, trust: &trust, credentials, timeout: TIMEOUT, most_bytes: 1 << 20 };
+            HttpRequest { url: &url, trust: &trust, credentials, timeout: TIMEOUT, max_body_bytes: 1 << 20 };
         let answer = match body {
             Some(body) => {
                 self.http.write(WriteMode::Replace, &request, body.to_string().into_bytes()).await?
@@ -212,7 +212,7 @@ mod tests {
     #[test]
     fn a_disk_says_nothing_before_a_server_has_started_on_it() {
         let (_root, paths) = host("");
-        key_file::prevent_own_key(&paths).unwrap();
+        key_file::prevent_key_generation(&paths).unwrap();
         for (file, expected) in [("cred/passwd", None), ("token", Some(false))] {
             write(&paths, &format!("var/lib/rancher/k3s/server/{file}"), "x");
             assert_eq!(has_keys(&paths), expected, "with {file}");

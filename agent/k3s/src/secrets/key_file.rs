@@ -71,7 +71,7 @@ impl KeyFile {
 }
 
 /// How many keys this server has. Absent without the file.
-pub fn count(paths: &Paths) -> Known<usize> {
+pub fn count_keys(paths: &Paths) -> Known<usize> {
     KeyFile::read(paths).map(|file| file.keys().count())
 }
 
@@ -81,7 +81,7 @@ pub fn state_without_keys() -> KeyState {
 }
 
 /// Keeps k3s from making a key of its own. A file that has keys stays.
-pub fn prevent_own_key(paths: &Paths) -> Result<(), FsError> {
+pub fn prevent_key_generation(paths: &Paths) -> Result<(), FsError> {
     let path = path(paths);
     match fs::read(&path)? {
         Some(text) if text == WITHOUT_KEYS.as_bytes() => backdate(&path),
@@ -103,13 +103,13 @@ pub fn set_keys_aside(paths: &Paths) -> Result<PathBuf, FsError> {
 
 /// Prepares a k3s with `secrets-encryption` for restoring a snapshot. Servers get their keys from the datastore, and
 /// a snapshot from before the encryption has none. Only this server would have the keys on its disk, so they go aside.
-pub fn before_restore(paths: &Paths, snapshot: &Path) -> Result<(), FsError> {
+pub fn prepare_for_restore(paths: &Paths, snapshot: &Path) -> Result<(), FsError> {
     let read_error = FsError::reading(snapshot);
-    let may_have_keys = !matches!(count(paths), Known::Absent | Known::Yes(0));
+    let may_have_keys = !matches!(count_keys(paths), Known::Absent | Known::Yes(0));
     if may_have_keys && !has_encrypted_values(snapshot).map_err(read_error)? {
         set_keys_aside(paths)?;
     }
-    prevent_own_key(paths)
+    prevent_key_generation(paths)
 }
 
 fn has_encrypted_values(snapshot: &Path) -> std::io::Result<bool> {
@@ -152,8 +152,8 @@ pub(crate) mod tests {
     #[test]
     fn a_server_without_keys_gets_a_file_that_any_datastore_replaces() {
         let (_root, paths) = host("");
-        prevent_own_key(&paths).unwrap();
-        assert_eq!(count(&paths), Known::Yes(0));
+        prevent_key_generation(&paths).unwrap();
+        assert_eq!(count_keys(&paths), Known::Yes(0));
         assert_eq!(std::fs::metadata(path(&paths)).unwrap().modified().unwrap(), UNIX_EPOCH);
     }
 
@@ -162,7 +162,7 @@ pub(crate) mod tests {
         let (_root, paths) = host("");
         for text in [ONE_KEY, "{\"half"] {
             write(&paths, FILE, text);
-            prevent_own_key(&paths).unwrap();
+            prevent_key_generation(&paths).unwrap();
             assert_eq!(fs::read_text(&path(&paths)).unwrap().as_deref(), Some(text));
         }
     }
@@ -174,12 +174,12 @@ pub(crate) mod tests {
         let across_two_reads = format!("{}k8s:enc:aescbc", " ".repeat((1 << 20) - 3));
         for (snapshot, keys) in [(&*across_two_reads, 1), ("k8s\0plain", 0)] {
             write(&paths, "snapshot", snapshot);
-            before_restore(&paths, &paths.root.join("snapshot")).unwrap();
-            assert_eq!(count(&paths), Known::Yes(keys));
+            prepare_for_restore(&paths, &paths.root.join("snapshot")).unwrap();
+            assert_eq!(count_keys(&paths), Known::Yes(keys));
         }
         fs::write_atomic(&path(&paths), b"{", 0o600).unwrap();
-        before_restore(&paths, &paths.root.join("snapshot")).unwrap();
-        assert_eq!(count(&paths), Known::Yes(0), "a damaged file is set aside, too");
+        prepare_for_restore(&paths, &paths.root.join("snapshot")).unwrap();
+        assert_eq!(count_keys(&paths), Known::Yes(0), "a damaged file is set aside, too");
         let cred = path(&paths).with_file_name("");
         let names = fs::known_names(&cred).yes().unwrap().clone();
         assert!(names.iter().any(|name| fs::read_text(&cred.join(name)).unwrap().unwrap() == ONE_KEY));

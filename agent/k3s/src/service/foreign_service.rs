@@ -40,7 +40,7 @@ pub fn keep_copy(paths: &Paths, replacement: &WantedFile) -> Result<(), FsError>
 }
 
 /// A warning that lists the flags of a replaced service. It is shown for as long as the service's copy exists.
-pub fn why_replaced(paths: &Paths) -> Option<Why> {
+pub fn warn_of_replaced_service(paths: &Paths) -> Option<Why> {
     let copy = copy_path(paths);
     let bytes = fs::known_bytes(&copy).assume_absent("only a warning is lost")?;
     let flags = list_flag_names(&String::from_utf8_lossy(&bytes));
@@ -84,7 +84,7 @@ mod tests {
         }
         fs::write_atomic(&ours.path, theirs.as_bytes(), 0o644).unwrap();
         keep_copy(&paths, &ours).unwrap();
-        why_replaced(&paths)
+        warn_of_replaced_service(&paths)
     }
 
     #[test]

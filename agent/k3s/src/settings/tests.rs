@@ -153,7 +153,7 @@ fn k3s_file_changes_neither_the_parameters_nor_the_known_hosts() {
         with_k3s_file("secrets-encryption: true\ntls-san: [other.example.org]\n").loaded().settings;
 
     assert_eq!(settings.parameters(), with_k3s_file("debug: true\n").loaded().settings.parameters());
-    assert!(!settings.names_host("other.example.org"));
+    assert!(!settings.lists_host("other.example.org"));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use muster_core::decide::gate::may_start;
-use muster_core::k3s::facts::{DiskFacts, Foreign, ForeignKind};
+use muster_core::k3s::facts::{DiskFacts, ForeignConfigFile, ForeignKind};
 use muster_core::k3s::gate::{GateFacts, GateLedger};
 use muster_core::k3s::token::{TokenFile, full_agent_token, full_server_token};
 use muster_core::k3s::{ConfigFile, K3sRole, facts};
@@ -53,7 +53,12 @@ const INIT: &str = "cluster-init: true\ntoken-file: /t\n";
 const NEITHER: &str = "token-file: /t\n";
 
 fn in_cluster(member: bool) -> GateLedger {
-    GateLedger { certificate: Some(ca()), member, role: Some(K3sRole::Server), ..GateLedger::default() }
+    GateLedger {
+        ca_hash: Some(ca()),
+        is_member: member,
+        role: Some(K3sRole::Server),
+        ..GateLedger::default()
+    }
 }
 
 fn armed() -> GateLedger {
@@ -150,7 +155,7 @@ fn what_a_server_may_start_on() {
         ("tombstone cannot be told", disk(member(), |d| d.tombstone = unread()), "gate-tombstone"),
         (
             "annulled",
-            ledger(member(), Known::Yes(GateLedger { annulled: true, ..in_cluster(true) })),
+            ledger(member(), Known::Yes(GateLedger { is_annulled: true, ..in_cluster(true) })),
             "gate-annulled",
         ),
         (
@@ -259,8 +264,11 @@ fn what_a_server_may_start_on() {
 #[test]
 fn a_drop_in_with_a_critical_key_stops_a_first_start_and_only_a_dangerous_one_a_member() {
     let with = |facts: GateFacts, kind: ForeignKind, key: &str| {
-        let file =
-            Foreign { kind, path: "/etc/rancher/k3s/config.yaml.d/x.yaml".into(), keys: vec![key.into()] };
+        let file = ForeignConfigFile {
+            kind,
+            path: "/etc/rancher/k3s/config.yaml.d/x.yaml".into(),
+            keys: vec![key.into()],
+        };
         GateFacts { foreign: Known::Yes(vec![file]), ..facts }
     };
     let drop_in = ForeignKind::ConfigDropIn;
@@ -278,7 +286,7 @@ fn a_drop_in_with_a_critical_key_stops_a_first_start_and_only_a_dangerous_one_a_
 
 #[test]
 fn what_an_agent_may_start_on() {
-    let ledger = |role| GateLedger { certificate: Some(ca()), role, ..GateLedger::default() };
+    let ledger = |role| GateLedger { ca_hash: Some(ca()), role, ..GateLedger::default() };
     let agent = || GateFacts {
         ledger: Known::Yes(ledger(Some(K3sRole::Agent))),
         token: token(&full_agent_token(&ca(), &password())),
@@ -311,7 +319,7 @@ fn what_an_agent_may_start_on() {
     assert_eq!(word(GateFacts { token: token(&password()), ..agent() }), "gate-token-not-pinned");
     let roleless = GateLedger { role: None, ..ledger(Some(K3sRole::Agent)) };
     assert_eq!(word(GateFacts { ledger: Known::Yes(roleless), ..agent() }), "gate-no-word");
-    let annulled = GateLedger { annulled: true, ..ledger(Some(K3sRole::Agent)) };
+    let annulled = GateLedger { is_annulled: true, ..ledger(Some(K3sRole::Agent)) };
     assert_eq!(word(GateFacts { ledger: Known::Yes(annulled), ..agent() }), "gate-annulled");
 }
 

@@ -27,7 +27,7 @@ pub async fn unpack_first(paths: Paths) {
     let is_first = fs::known_there(&paths.data_dir.join("data")).is_absent();
     // Skip it under SELinux, which labels files by the program that creates them.
     let has_selinux = !fs::known_there(&paths.root.join("sys/fs/selinux/enforce")).is_absent();
-    if !is_first || has_selinux || data_mounts::missing(&paths).is_some() {
+    if !is_first || has_selinux || data_mounts::find_missing_mount(&paths).is_some() {
         return;
     }
     // Use the umask of k3s's unit, because Muster's is stricter. k3s unpacks into `--data-dir` and then runs `ctr`,

@@ -212,7 +212,7 @@ fn a_weakened_taint_is_not_completed_while_the_node_is_drained_or_down() {
     update_under(&mut node, &pools, &Tenants::of(Vec::new(), &["n/db".to_owned()], &[]));
 
     let mut drained = Tenants::default();
-    drained.may_be_away = true;
+    drained.may_have_absent_pods = true;
     update_under(&mut node, &pools, &drained);
 
     assert_eq!(list_taints(&node), ["dedicated=servers:PreferNoSchedule"]);

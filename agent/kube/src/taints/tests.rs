@@ -59,7 +59,7 @@ fn a_pod_that_waits_for_a_drained_node_keeps_its_place_there_but_has_none_on_a_n
         let mut tenants = Tenants::default();
         tenants.add_waiting(vec![pod], &node, &[]);
 
-        assert!(tenants.may_be_away);
+        assert!(tenants.may_have_absent_pods);
         assert_eq!(tenants.weaken(&parse(DEDICATED).unwrap()).effect, effect, "{pool} {taint}");
     }
 }

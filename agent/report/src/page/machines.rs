@@ -10,7 +10,7 @@ use muster_core::status::{Status, StatusPeer};
 use muster_core::types::Phase;
 
 use super::text::{name, sentence};
-use super::{listed, time};
+use super::{short_list, time};
 
 const MAX_CARDS: usize = 30;
 const MAX_EXCEPTIONS: usize = 30;
@@ -208,7 +208,7 @@ fn exceptions(machines: &[MachineRow<'_>]) -> Markup {
     not_healthy.sort_by_key(|machine| machine.state);
     html! {
         @if !not_healthy.is_empty() { h3 { "Exceptions" } }
-        (listed("exceptions", &not_healthy, MAX_EXCEPTIONS, "muster status", |machine| html! {
+        (short_list("exceptions", &not_healthy, MAX_EXCEPTIONS, "muster status", |machine| html! {
             b { (name(&machine.peer.name)) } " "
             span { (machine.role()) @if !machine.peer.zone.is_empty() { " in zone " (name(&machine.peer.zone)) } } " "
             (sentence(&machine.description))

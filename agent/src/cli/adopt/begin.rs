@@ -45,7 +45,9 @@ struct ForeignK3s {
 async fn find_foreign_k3s(ctx: &Invocation, http: &Http) -> anyhow::Result<Option<ForeignK3s>> {
     let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
     let default_paths = ctx.local_k3s().0;
-    if let Some(reason) = running::find(&default_paths).and_then(|found| found.refusal(&default_paths)) {
+    if let Some(reason) =
+        running::find(&default_paths).and_then(|found| found.explain_unusable_unit(&default_paths))
+    {
         bail!("Muster cannot adopt this k3s yet. Nothing was changed. This machine {reason}. Then try again");
     }
     for role in [K3sRole::Server, K3sRole::Agent] {
@@ -103,10 +105,10 @@ pub(super) fn begin_on_first_server(ctx: &Invocation, accepts_outage: bool) -> a
         !sqlite || accepts_outage,
         "this cluster is in sqlite, and Muster needs etcd. {}. Nothing was changed. To begin: muster adopt --yes \
          --accept-outage",
-        sqlite::outage(&k3s.paths)?
+        sqlite::describe_downtime(&k3s.paths)?
     );
 
-    let mut document = settings::of_group(&cluster, &k3s.flags);
+    let mut document = settings::build_cluster_settings(&cluster, &k3s.flags);
     let read_password = |name: &str| {
         let path = k3s.paths.data_dir.join("server").join(name);
         fs::known_text(&path).required(&format!("{} is missing", path.display())).map(Secret::new)

@@ -89,7 +89,8 @@ fn describe_next_step(ctx: &Invocation, paths: &Paths, found: &FoundCluster, ref
         }
         Storage::Sqlite => {
             notes.extend(
-                sqlite::outage(paths).map(|text| wrap(&format!("{text}."), "", "  ", screen::width())),
+                sqlite::describe_downtime(paths)
+                    .map(|text| wrap(&format!("{text}."), "", "  ", screen::width())),
             );
             "muster adopt --yes --accept-outage"
         }

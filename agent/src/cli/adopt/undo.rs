@@ -151,7 +151,9 @@ fn skip_handover<'a>(cause: &anyhow::Error) -> Option<Handover<'a>> {
 /// Compares k3s's saved original files with the running k3s: are they for its role, and which flags have changed?
 async fn compare_old_files(record: &Record, paths: &Paths) -> Known<OldFiles> {
     let saved = try_yes!(Originals::read(paths));
-    let Some(role) = record.role().and_then(K3sRole::of).filter(|role| saved.have_role(paths, *role)) else {
+    let Some(role) =
+        record.role().and_then(K3sRole::of).filter(|role| saved.were_saved_for_role(paths, *role))
+    else {
         return Known::Yes(OldFiles::OfOtherRole);
     };
     let flags = async {

@@ -501,7 +501,7 @@ pub(super) enum FoundingCommand {
 #[derive(Subcommand)]
 pub(super) enum ConfigCommand {
     /// Show the effective settings, and where each one comes from. Secrets are masked.
-    #[command(after_help = "Example:\n  muster config show", after_long_help = muster_config::all_keys())]
+    #[command(after_help = "Example:\n  muster config show", after_long_help = muster_config::describe_all_keys())]
     Show(Detail),
     /// Validate the settings and the token, without starting anything.
     #[command(

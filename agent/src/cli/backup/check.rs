@@ -46,7 +46,7 @@ fn print_check(check: &StoreCheck, store_settings: &StoreSettings) {
         println!();
     }
 
-    let is_write_only = check.remark(store_settings).is_some();
+    let is_write_only = check.find_write_only_note(store_settings).is_some();
     if missing.is_empty() {
         println!("The bucket supports everything that Muster needs.");
     } else if is_write_only {

@@ -20,7 +20,7 @@ pub(in crate::cli) fn is_file_path(argument: &str) -> bool {
     argument != "latest" && made_at(argument).is_none()
 }
 
-pub(in crate::cli) fn read_description(file: &Path) -> anyhow::Result<BackupHeader> {
+pub(in crate::cli) fn read_backup_header(file: &Path) -> anyhow::Result<BackupHeader> {
     let name = file.display();
     let found = fs::known_metadata(file).into_result()?;
     let found =
@@ -55,7 +55,7 @@ impl LocalBackup {
     pub(in crate::cli) fn get(ctx: &Invocation, settings: &Settings, argument: &str) -> anyhow::Result<Self> {
         let backup_dir = BackupDir::new(&settings.state_dir);
         if is_file_path(argument) {
-            let header = read_description(Path::new(argument))?;
+            let header = read_backup_header(Path::new(argument))?;
             // The key depends on the cluster's name, and the file may be from a cluster of another name.
             let key = Settings { cluster: header.cluster, ..settings.clone() }
                 .backup_key()

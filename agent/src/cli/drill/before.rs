@@ -16,7 +16,7 @@ pub(super) fn find_health_blocker(cluster: &ClusterHealth) -> Option<String> {
     // A finding that nobody has to fix is only a note.
     let problems = cluster.found.iter().filter(|finding| finding.fixed_by != FixedBy::Nobody);
     let health = DrillHealth {
-        is_agent_silent: cluster.is_stale,
+        is_status_stale: cluster.is_stale,
         problems: problems.map(|finding| &finding.why).collect(),
         not_serving: cluster.unconfirmed_servers.first().map(String::as_str),
     };

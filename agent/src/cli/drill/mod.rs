@@ -222,7 +222,7 @@ impl Drill<'_> {
                 Blocker::new(Cause::Failed, "the drill has failed").with_advice("see muster drill last");
             self.print_receipt(if passed { State::Done } else { State::Refused(failure) })?;
         } else {
-            print!("\n{}", self.record.result(clock::wall_seconds()));
+            print!("\n{}", self.record.render_result(clock::wall_seconds()));
             println!("To read this again: muster drill last");
         }
         Ok(if passed { DONE } else { FAILED })
@@ -354,7 +354,7 @@ impl Drill<'_> {
             bail!("{}", blocker.detail);
         }
 
-        let left = hold.left(clock::now());
+        let left = hold.time_left(clock::now());
         self.say(format!("k3s is stopped for {} s. To end it sooner: Ctrl-C", left.as_secs()));
         if signals.arrive_within(left).await {
             fs::remove(&path)?;

@@ -140,7 +140,7 @@ pub(super) fn annul(
 
 /// Advice for the operator after a refused annulment. `objectors` are the machines that may have the old cluster.
 fn next_steps(objectors: &Objectors, destroyed: &BTreeSet<String>) -> Vec<String> {
-    let Some(command) = objectors.command(destroyed) else {
+    let Some(command) = objectors.format_annul_command(destroyed) else {
         // No command can override this refusal, because a live machine has the cluster's data.
         let names = objectors.live.iter().map(String::as_str).collect::<Vec<_>>().join(" and on ");
         let place = if objectors.own { "here".to_owned() } else { format!("on {names}") };

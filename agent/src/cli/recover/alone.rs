@@ -37,7 +37,7 @@ use muster_sys::ledger;
 use super::copy::is_copy;
 use super::setup::{Setup, Unpacked, read_token};
 use super::{RecoverArgs, other_cluster};
-use crate::cli::backup::local::{open_file, read_description};
+use crate::cli::backup::local::{open_file, read_backup_header};
 use crate::cli::backup::{open_store, print_summary, read_contents, volumes};
 use crate::cli::local_k3s::LocalK3s;
 use crate::cli::remove::reset::give_up_cluster;
@@ -127,7 +127,7 @@ fn check(
     args: &RecoverArgs,
     file: &Path,
 ) -> anyhow::Result<Preparation> {
-    let cluster = read_description(file)?.cluster;
+    let cluster = read_backup_header(file)?.cluster;
     let token = read_token(ctx)?;
     let scratch = make_scratch_dir(&machine_ctx.state_dir())?;
     let opened = open_file(file, &BackupKey::derive(&cluster, &token), Some(scratch.path()));
@@ -143,7 +143,7 @@ fn check(
     // Keep only the addresses that are not this machine's own.
     machines.retain(|address| netif::lacks_address(*address));
     let backup =
-        Unpacked { about: &header, manifest: &manifest, root: &scratch.path().join("files"), machines };
+        Unpacked { header: &header, manifest: &manifest, root: &scratch.path().join("files"), machines };
     if let Some(url) = runtime()?.block_on(find_server(backup.list_api_urls()?, &header.ca)) {
         bail!(
             "a server of this cluster still runs at {}. To go back to the backup, run this command on that server",

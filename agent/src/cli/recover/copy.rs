@@ -15,7 +15,7 @@ pub(super) fn is_copy(store: &Store, recent: Option<&Heartbeat>) -> anyhow::Resu
         && await_new_heartbeat(store, last)?
     {
         "The cluster still runs"
-    } else if runtime()?.block_on(store.check()).denies_marker() {
+    } else if runtime()?.block_on(store.check()).denies_restore_marker() {
         "These credentials cannot write to the bucket"
     } else {
         return Ok(false);

@@ -29,7 +29,7 @@ use muster_core::decide::recover::{FoldRequest, RecoverRequest, RecoveryPreview}
 use muster_core::gossip::Role;
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::{Data, Record};
-use muster_core::order::check::own::{RecoverySource, keeps_cluster};
+use muster_core::order::check::own::{RecoverySource, disputes_recovery_as_voter};
 use muster_core::order::recover::{read_fold, read_recovery};
 use muster_core::status::{Status, StatusPeer};
 use muster_core::types::recovery::recovery_number;
@@ -42,7 +42,7 @@ use muster_sys::edge::{clock, fs};
 
 pub(super) use self::args::RecoverArgs;
 use super::backup;
-use super::backup::local::{is_file_path, read_description};
+use super::backup::local::{is_file_path, read_backup_header};
 use super::rollout::require_admission;
 use crate::cli::local_k3s::LocalK3s;
 use crate::engine::requests;
@@ -67,7 +67,7 @@ pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8>
         bail!(cause);
     }
     if let Some(file) = args.from.as_deref().filter(|from| is_file_path(from)) {
-        let header = read_description(Path::new(file)).map_err(alone::add_nothing_changed)?;
+        let header = read_backup_header(Path::new(file)).map_err(alone::add_nothing_changed)?;
         if !alone::is_server_of(ctx, &header)? {
             return alone::restore(ctx, &args, Path::new(file));
         }
@@ -118,7 +118,7 @@ fn rebuild_etcd(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: S
         bail!("--destroyed {non_voter}: the voters are {}", join_names(voters));
     }
     let preview = status.against.as_ref().and_then(|objections| objections.recovery.clone());
-    if keeps_cluster(&status) {
+    if disputes_recovery_as_voter(&status) {
         paragraph!(
             "\nAnother cluster claims to be this one: see muster why. The cluster that serves here stays as \
              it is, and earlier recoveries are void. No data is moved, here or elsewhere."

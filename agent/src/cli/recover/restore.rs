@@ -54,7 +54,7 @@ pub(super) fn roll_back_cluster(
         return alone::restore(ctx, args, &found.path);
     }
     let passwords = PasswordHistory::of(&settings);
-    let can_decrypt = manifest.opens_with(&passwords);
+    let can_decrypt = manifest.can_be_decrypted_with(&passwords);
     let backup = Restore { id: &header.id, ca: &header.ca, release: &header.k3s, can_decrypt };
     backup.check(&certificate.ca_hash, &status.k3s.version).map_err(anyhow::Error::msg)?;
     print_summary(&header, &manifest);
@@ -96,7 +96,7 @@ pub(super) fn roll_back_cluster(
         |name: &String| name == own_name || status.peers.iter().any(|peer| peer.live && peer.name == *name);
     lost_servers.retain(|name| !is_live(name));
     let is_left_out =
-        |key: &[u8]| predates_loss && snapshot::is_of_a_machine(key, |name| lost_servers.contains(name));
+        |key: &[u8]| predates_loss && snapshot::is_stale_machine_key(key, |name| lost_servers.contains(name));
     snapshot::prepare(&source, &snapshot_path(&paths, &header.id), &is_left_out, &rekey)?;
     let request = RecoverRequest {
         after: recovery_number(record.recovery.as_ref()),

@@ -43,7 +43,7 @@ const SCANNED_NETWORKS: &str = "discovery.sweep.networks";
 
 /// A backup that was decrypted into a temporary directory.
 pub(super) struct Unpacked<'a> {
-    pub(super) about: &'a BackupHeader,
+    pub(super) header: &'a BackupHeader,
     pub(super) manifest: &'a Manifest,
     /// The directory with the files of the machine that made the backup, laid out like that machine's `/`.
     pub(super) root: &'a Path,
@@ -131,7 +131,7 @@ impl Setup {
             settings_here.role != WantedRole::Agent,
             "the role of this machine allows no server. Use another machine"
         );
-        let cluster = &backup.about.cluster;
+        let cluster = &backup.header.cluster;
         ensure!(
             ctx.flags.cluster.as_ref().is_none_or(|name| name == cluster),
             "the cluster keeps its name, {cluster}. Leave out --cluster"
@@ -167,7 +167,7 @@ impl Setup {
 
         // The cluster's networks must not change. If the backup has no record of them, `record_keys` reads them from
         // k3s's configuration in the backup, which has them no matter where they were set.
-        let mut permanent = Permanent::read(backup.root, &backup.about.ca);
+        let mut permanent = Permanent::read(backup.root, &backup.header.ca);
         let pod_cidrs_to_check: &[String] = &[];
         permanent.record_keys(&Paths::under(backup.root), pod_cidrs_to_check);
         let backup_values = permanent.into_keys().unwrap_or_default();

@@ -89,7 +89,7 @@ pub(crate) async fn reset(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u
     let mounts = required(Mounts::now(), "the kernel lists no file systems")?;
     // The check gets the password from the settings, because k3s's token file may have been moved aside already.
     let mut check = WipeCheck::new(ctx, &paths, Some(Passwords::of(settings).server), args.give_up_cluster);
-    check.founds_alone = founds_alone(settings);
+    check.join_flags_if_sole_founder = founds_alone(settings);
     if let Err(reason) = check.run(Wipe::Reset).await {
         println!("Nothing was changed: {reason}");
         return Ok(FAILED);

@@ -41,7 +41,7 @@ pub(crate) struct WipeCheck {
     gives_up_cluster: bool,
     /// Set if this machine, once wiped, would create a cluster of its own instead of joining one. The text has the
     /// extra flags that `muster up` then needs in order to join.
-    pub(crate) founds_alone: Option<String>,
+    pub(crate) join_flags_if_sole_founder: Option<String>,
 }
 
 struct ServerAnswer {
@@ -63,7 +63,7 @@ impl WipeCheck {
             known_servers: RefCell::new(known_servers),
             password,
             gives_up_cluster,
-            founds_alone: None,
+            join_flags_if_sole_founder: None,
         }
     }
 
@@ -99,11 +99,11 @@ impl WipeCheck {
         let is_external = config.yes().is_some_and(|config| config.datastore == Datastore::Database);
         let mut facts = WipeFacts {
             is_watched: watched::detect_watching(paths),
-            ledger: record.map(|record| record.data),
+            data_in_ledger: record.map(|record| record.data),
             knows_cluster: ca.is_some() || disk.ca.is_unknown(),
             has_data: !disk.wal.is_absent() || !disk.sqlite.is_absent(),
             is_external,
-            join_flags_if_sole_founder: self.founds_alone.clone(),
+            join_flags_if_sole_founder: self.join_flags_if_sole_founder.clone(),
             keys: own_keys(paths),
             ..WipeFacts::default()
         };
@@ -122,7 +122,9 @@ impl WipeCheck {
         match facts.admit(wipe, self.gives_up_cluster) {
             Ok(admitted) => Ok(admitted),
             // Recommend `--give-up-cluster` only if that flag would override the refusal.
-            Err(refusal) if Operation::GiveUp.under(refusal.hazard) != Verdict::Allow => bail!(refusal),
+            Err(refusal) if Operation::GiveUp.verdict_under(refusal.hazard) != Verdict::Allow => {
+                bail!(refusal)
+            }
             Err(refusal) => bail!(
                 "{refusal}.\nOnly if nobody needs that cluster any more: muster {command} --give-up-cluster"
             ),
@@ -162,7 +164,7 @@ impl WipeCheck {
 
 /// The state of this server's keys for encrypting Secrets. `Absent` only if it certainly has none.
 fn own_keys(paths: &Paths) -> Known<KeyState> {
-    match key_file::count(paths) {
+    match key_file::count_keys(paths) {
         Known::Absent | Known::Yes(0) => Known::Absent,
         Known::Yes(_) | Known::Unknown(_) => key_file::state(paths).or_else(Known::default),
     }

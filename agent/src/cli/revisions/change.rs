@@ -139,7 +139,7 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
     let proposal = make_proposal(ctx, &status, &overview, edit).map_err(add_nothing_changed)?;
     // An edit may change nothing only because a running rollout has the same values. That rollout may still be
     // rolled back, so such an edit must pass admission, too.
-    if proposal.is_some() || stored.as_ref().is_some_and(Revisions::is_on_trial) {
+    if proposal.is_some() || stored.as_ref().is_some_and(Revisions::is_trying_new_settings) {
         admit_by_status(Operation::ChangeSettings, &status).map_err(|why| describe_refusal(&why))?;
     }
     let Some(proposal) = proposal else { return report_no_change(ctx, stored.as_ref()) };
@@ -185,7 +185,7 @@ fn report_no_change(ctx: &Invocation, stored: Option<&Revisions>) -> anyhow::Res
     println!("{NO_CHANGE}");
     if ctx.json {
         let id = OrderId::new(OrderKind::Revision, stored.map_or(0, |stored| stored.in_force().number));
-        let is_running = stored.is_some_and(Revisions::is_on_trial);
+        let is_running = stored.is_some_and(Revisions::is_trying_new_settings);
         print_json(&Receipt::new(id, if is_running { State::Running } else { State::Done }))?;
     }
     Ok(DONE)

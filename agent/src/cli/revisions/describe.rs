@@ -68,7 +68,8 @@ fn edit(
         eprintln!("Warning: {warning}.");
     }
 
-    let changes_this_server = !cluster.state(current).differences(&cluster.state(&revision)).is_empty();
+    let changes_this_server =
+        !cluster.effective_state(current).differences(&cluster.effective_state(&revision)).is_empty();
     let changes_other_machines = || !list_machines_to_align(paths, current, &revision, &overview).is_empty();
     if changes_this_server || changes_other_machines() {
         draft.revision = revision;
@@ -88,7 +89,7 @@ pub(super) fn export(ctx: &Invocation, to: Option<&Path>) -> anyhow::Result<u8> 
     }
     let cluster = read_cluster(&paths, &loaded, &exported);
     let values = cluster.list_described_values(&loaded.revision);
-    let mut files = cluster.state(&loaded.revision).files;
+    let mut files = cluster.effective_state(&loaded.revision).files;
     files.retain(|name, _| !secret.contains(name));
 
     let toml = render(&values, &files)?;

@@ -27,7 +27,7 @@ pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<
     reserve_stdout(ctx);
     require_server(ctx)?;
     let stored = read_stored(ctx)?.context(NOTHING_TO_UNDO)?;
-    let previous = stored.previous().context(NOTHING_TO_UNDO)?;
+    let previous = stored.next_undo_target().context(NOTHING_TO_UNDO)?;
 
     // The overview lists each machine's revision. It is missing if Muster could not start since the boot.
     let overview = read_overview(ctx).unwrap_or_default();
@@ -49,7 +49,7 @@ pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<
     if stored.stamp.stage == Stage::Undone {
         println!("Revision {} was taken back already.", stored.stamp.number);
     }
-    if stored.is_on_trial() {
+    if stored.is_trying_new_settings() {
         println!("Revision {} is being rolled out. This takes it back:", stored.stamp.number);
     } else {
         println!("Revision {} goes back to {}:", reverted.stamp.number, describe_target(previous.number));

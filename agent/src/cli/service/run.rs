@@ -124,7 +124,7 @@ async fn serve(flags: &Flags, world_slot: &mut Option<engine::RealWorld>) -> any
                     if have_files_changed {
                         return Ok(Ending::Exit);
                     }
-                    why.detail = engine::start::with_origins(&why.detail, &loaded.shown).into();
+                    why.detail = engine::start::append_setting_origins(&why.detail, &loaded.shown).into();
                 }
                 // The cluster's settings may be the cause. If `rescue` obtains newer ones, exit to load them. It
                 // must not write to a state directory that belongs to another Muster.

@@ -18,7 +18,7 @@ use muster_client::cli::{DONE, FAILED, output, runtime};
 use muster_config::token::next_token_file;
 use muster_core::config::next_token::{NextToken, Stage};
 use muster_core::decide::admission::Operation;
-use muster_core::decide::admission::requirements::token_rotation;
+use muster_core::decide::admission::requirements::check_token_rotation;
 use muster_core::gossip::Role;
 use muster_core::identity::successor;
 use muster_core::order::rollout::Rotation;
@@ -87,7 +87,7 @@ fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow
         return Ok(next.token);
     }
     let has_previous_token = server.settings.previous_token.is_some();
-    token_rotation(has_previous_token).map_err(|cause| anyhow!("{cause}. Nothing was changed"))?;
+    check_token_rotation(has_previous_token).map_err(|cause| anyhow!("{cause}. Nothing was changed"))?;
     // After a leak the rotation is admitted as a repair, so that an attacker's machine cannot block it.
     require_admission(&server.status, if leaked { Operation::Repair } else { Operation::RotateToken })?;
     if !leaked {
@@ -178,7 +178,7 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
         eprintln!("The new token could not be printed: {cause}. When the change is over: muster token show");
     }
     let is_finished = || find_unfinished_rotation(state_dir, old).is_none();
-    if !server.follow(Rotation::Token, ROTATION_TIMEOUT, is_finished)? {
+    if !server.follow_rotation(Rotation::Token, ROTATION_TIMEOUT, is_finished)? {
         bail!(
             "the token is not changed everywhere yet. This continues by itself, so keep the new token that was printed. To see what it \
              waits for: muster why"
@@ -210,7 +210,7 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     }
     // A token at its length limit drops its oldest predecessors. Three entries of its history do not count as recent
     // changes: the token itself, the cluster's first token, and the one that is kept for k3s's passwords.
-    if successor::is_full(&new) {
+    if successor::is_at_length_limit(&new) {
         eprintln!(
             "A token opens only backups from the last {} changes. If you archive backups for longer, archive this token with them.",
             successor::token_history(&new).len().saturating_sub(3)

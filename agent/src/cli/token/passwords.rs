@@ -20,7 +20,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(1_200);
 pub(crate) fn find_obstacle(settings: &Settings) -> Option<String> {
     let k3s = &settings.k3s;
     let change = PasswordChange {
-        is_external: k3s.datastore.is_some(),
+        has_external_database: k3s.datastore.is_some(),
         are_configured: k3s.token.is_some() || k3s.agent_token.is_some(),
     };
     change.check().err()
@@ -43,7 +43,7 @@ pub(crate) fn follow(server: &ServingServer<'_>, settings: &Settings, waits: boo
             runtime.block_on(etcd.bootstrap_entries()).ok()
         };
         let is_over = || read_entries().is_some_and(|all| all.keys().eq([&new_password_id]));
-        server.follow(Rotation::Passwords, CHANGE_TIMEOUT, is_over)?
+        server.follow_rotation(Rotation::Passwords, CHANGE_TIMEOUT, is_over)?
     };
     if !is_changed {
         eprintln!("This takes some minutes. Until it is over, muster why reports k3s-passwords-changing.");

@@ -13,7 +13,7 @@ use muster_core::ledger::Record;
 use muster_core::order::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step, find_parked_blocker};
 use muster_core::status::Status;
 use muster_core::status::findings::{FindingContext, FixedBy, findings};
-use muster_core::status::headline::awaited_founders;
+use muster_core::status::headline::describe_awaited_founders;
 use muster_core::types::{Instant, Phase, Rule, Why, columns};
 use muster_sys::edge::clock;
 
@@ -87,14 +87,14 @@ fn id(status: &Status) -> OrderId {
 
 /// The status entry for this machine's test pod, while that test is pending or has failed. The test is needed because
 /// a Ready Node may still start no pod, for example without a registry.
-pub(super) fn find_pod_test(status: &Status) -> Option<&Why> {
+pub(super) fn find_unpassed_pod_test(status: &Status) -> Option<&Why> {
     let is_own = |why: &Why| why.machine.as_deref() == Some(&*status.node.name);
     status.why.iter().find(|why| why.has_any_rule(&[Rule::PodTest, Rule::PodsDoNotStart]) && is_own(why))
 }
 
 /// The obstacle that ends the command: the machine is parked, or its test pod failed.
 pub(super) fn find_final_blocker(status: &Status) -> Option<Blocker> {
-    let failure = find_pod_test(status).filter(|why| why.rule == Rule::PodsDoNotStart);
+    let failure = find_unpassed_pod_test(status).filter(|why| why.rule == Rule::PodsDoNotStart);
     find_parked_blocker(status)
         .or(failure.map(|why| Blocker::from_reason(Cause::Machine, why).needing_person()))
 }
@@ -108,7 +108,7 @@ struct Arrival {
 
 impl Arrival {
     fn progress(&mut self, status: &Status, now: Instant) -> Receipt {
-        let pod_test = find_pod_test(status);
+        let pod_test = find_unpassed_pod_test(status);
         let is_before_k3s_start = status.certificate.is_none() || status.k3s.unit == "inactive";
         let step = match status.phase {
             Phase::Preparing | Phase::Parked | Phase::Unknown => 1,
@@ -128,7 +128,7 @@ impl Arrival {
         let top_reason = pod_test.or(status.why.first());
         let fetching =
             top_reason.filter(|why| why.rule == Rule::FetchingK3s).map(|why| why.detail.to_string());
-        let step_note = awaited_founders(status).or(fetching);
+        let step_note = describe_awaited_founders(status).or(fetching);
         let is_late = USUAL_SECONDS.get(self.step).is_none_or(|usual| (now - self.since).as_secs() >= *usual);
         let needs_operator = findings(status, &FindingContext::default())
             .iter()

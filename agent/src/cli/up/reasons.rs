@@ -13,7 +13,7 @@ use muster_core::status::Status;
 use muster_core::types::Phase;
 use muster_sys::edge::clock;
 
-use super::arrival::{find_final_blocker, find_pod_test};
+use super::arrival::{find_final_blocker, find_unpassed_pod_test};
 
 const ADVICE_DELAY: Duration = Duration::from_secs(10);
 
@@ -28,7 +28,7 @@ pub(super) fn follow_reasons(status_file: &Path) -> anyhow::Result<u8> {
         let status = read_at(status_file).map_err(|_| anyhow!("see systemctl status muster"))?;
         log.print_changes(&status, clock::now() - began);
 
-        let runs_pods = status.phase == Phase::Serving && find_pod_test(&status).is_none();
+        let runs_pods = status.phase == Phase::Serving && find_unpassed_pod_test(&status).is_none();
         let step = Step::new(/* done */ runs_pods, "Join the cluster", /* note */ "");
         Ok(Receipt::from_steps(id.clone(), vec![step], find_final_blocker(&status)))
     })?;
@@ -51,7 +51,7 @@ struct ReasonLog {
 
 impl ReasonLog {
     fn print_changes(&mut self, status: &Status, elapsed: Duration) {
-        let [rule, detail, advice] = find_pod_test(status)
+        let [rule, detail, advice] = find_unpassed_pod_test(status)
             .or(status.why.first())
             .map_or([""; 3], |why| [&*why.rule, &*why.detail, &*why.next]);
 

@@ -9,7 +9,7 @@ use muster_core::order::rollout::awaited_machines;
 use muster_core::status::Status;
 use muster_core::types::{MusterProgress, Upgrade};
 
-use super::request;
+use super::read_k3s_request;
 use crate::cli::rollout::ServingServer;
 use crate::engine::requests;
 use crate::features::muster_upgrade::read_progress;
@@ -18,7 +18,7 @@ pub(super) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
     let ServingServer { settings, record, status, .. } =
         &ServingServer::here(ctx, "muster upgrade --cancel")?;
     let configured_version = settings.k3s.is_version_explicit.then_some(&*settings.k3s.version);
-    let k3s_request = request(ctx, status);
+    let k3s_request = read_k3s_request(ctx, status);
     let muster_progress = read_progress(&settings.state_dir, record);
     let k3s = k3s_cancellation(status, k3s_request.as_ref(), configured_version);
     let muster = muster_cancellation(status, muster_progress.as_ref());
@@ -68,7 +68,7 @@ fn muster_cancellation(
 mod tests {
     use muster_core::status::testing::{K3S, cluster};
     use muster_core::types::{ClusterId, MusterRelease, MusterStage};
-    use muster_features::muster_upgrade::{Installed, after_fetching};
+    use muster_features::muster_upgrade::{Installed, progress_after_fetch};
 
     use super::*;
 
@@ -106,7 +106,10 @@ mod tests {
         let mut status = cluster();
         let instead = of(&status, MusterStage::Done).unwrap().unwrap();
         assert!(instead.release > release && of(&status, MusterStage::Trial).is_err());
-        assert_eq!(after_fetching(instead.release.clone(), Installed::OtherArchitecture, None), instead);
+        assert_eq!(
+            progress_after_fetch(instead.release.clone(), Installed::OtherArchitecture, None),
+            instead
+        );
         assert_eq!(muster_cancellation(&status, Some(&instead)).unwrap(), None);
         let done = release.clone().into_progress(MusterStage::Done, "");
         status.peers.iter_mut().for_each(|peer| peer.muster = Some(Box::new(done.clone())));

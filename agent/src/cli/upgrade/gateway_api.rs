@@ -11,7 +11,7 @@ use muster_sys::edge::http::Http;
 use crate::cli::recover::destroyed::ready_api;
 
 pub(super) fn check(ctx: &Invocation, k3s: &K3sSettings, upgrade: &K3sUpgrade<'_>) -> anyhow::Result<()> {
-    if !upgrade.running.iter().any(|running| adds_chart(running, upgrade.release, &k3s.disable)) {
+    if !upgrade.running_releases.iter().any(|running| adds_chart(running, upgrade.release, &k3s.disable)) {
         return Ok(());
     }
 

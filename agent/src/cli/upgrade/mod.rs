@@ -160,7 +160,7 @@ const SEE_PROGRESS: &str = "To see the progress: muster upgrade";
 const SETTLE_PERIOD: Duration = Duration::from_secs(8);
 
 /// The newest request to upgrade k3s: the one in the status, or a pending one on disk, which only root can read.
-fn request(ctx: &Invocation, status: &Status) -> Option<Upgrade> {
+fn read_k3s_request(ctx: &Invocation, status: &Status) -> Option<Upgrade> {
     let is_for_this_cluster = |request: &Upgrade| {
         status.certificate.as_ref().is_some_and(|certificate| certificate.cluster_id == request.cluster)
     };
@@ -235,7 +235,7 @@ fn show(ctx: &Invocation) -> anyhow::Result<u8> {
     let status = &ctx.status()?;
     let reasons: Vec<&Why> =
         status.why.iter().chain(&status.host).filter(|why| why.has_any_rule(UPGRADE_RULES)).collect();
-    let wanted = request(ctx, status);
+    let wanted = read_k3s_request(ctx, status);
     if ctx.json {
         print_json(&serde_json::json!({ "wanted": wanted, "machines": machines(status), "why": reasons }))?;
         return Ok(DONE);
@@ -268,11 +268,11 @@ fn k3s(
     let upgrade = K3sUpgrade {
         release,
         configured_release: settings.k3s.is_version_explicit.then_some(configured),
-        running: servers.filter_map(|machine| machine.runs).collect(),
-        pinned: (settings.k3s.sha256.is_some() && sums.is_empty()).then_some(configured),
+        running_releases: servers.filter_map(|machine| machine.runs).collect(),
+        pinned_release: (settings.k3s.sha256.is_some() && sums.is_empty()).then_some(configured),
         mirror: list_self_verified_mirrors(&unpinned).first().map(ToString::to_string),
     };
-    let is_new = !upgrade.running.contains(&release);
+    let is_new = !upgrade.running_releases.contains(&release);
     upgrade.check().map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
     gateway_api::check(ctx, &settings.k3s, &upgrade)?;
     let sum_flags: Vec<String> = sums.iter().map(|(arch, sum)| format!(" --sha256 {arch}={sum}")).collect();

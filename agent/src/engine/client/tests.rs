@@ -170,12 +170,12 @@ fn a_terminated_machine_is_marked_for_kubernetes_and_the_taint_goes_when_it_retu
         "Unknown"
     );
 
-    let gone = change_node(&machine, NodeChange::SetGone(true));
+    let gone = change_node(&machine, NodeChange::SetOutOfService(true));
     assert!(
         gone["spec"]["taints"][0]["key"] == OUT_OF_SERVICE && gone["metadata"]["labels"][DESTROYED] == "true"
     );
 
-    let back = change_node(&machine, NodeChange::SetGone(false));
+    let back = change_node(&machine, NodeChange::SetOutOfService(false));
     assert!(back["spec"]["taints"][0].is_null() && back["metadata"]["labels"][DESTROYED].is_null());
 }
 

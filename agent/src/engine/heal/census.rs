@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_core::config::discovery::Cidr;
-use muster_core::decide::heal::{Census, Held, NodeSeen, Order};
+use muster_core::decide::heal::{Census, NodeSeen, Order, VolumeState};
 use muster_core::types::labels::{CORDONED, DESTROYED, IDENTITY, INSTANCE, ORDER};
 use muster_core::types::{Instant, KeyState};
 use muster_k3s::secrets::key_file;
@@ -45,7 +45,7 @@ pub(super) async fn take_census(
 pub(super) async fn inspect_node(api: &KubeReader<'_>, node: &NodeInfo) -> NodeSeen {
     let mut seen = node_seen(node);
     if seen.is_kubelet_silent() {
-        seen.held.volumes = api.may_hold_volumes(node).await;
+        seen.volume_state.has_volumes = api.may_hold_volumes(node).await;
     }
     seen
 }
@@ -60,12 +60,12 @@ impl SilentServers {
         self.0.retain(|_, (read_at, _)| now < *read_at + POD_CHECK_INTERVAL);
 
         let mut seen = node_seen(node);
-        if node.is_server() && seen.is_kubelet_silent() && !seen.held.freed {
-            seen.held.volumes = match self.0.get(&node.uid) {
+        if node.is_server() && seen.is_kubelet_silent() && !seen.volume_state.is_freed {
+            seen.volume_state.has_volumes = match self.0.get(&node.uid) {
                 Some((_, has_volumes)) => *has_volumes,
                 None => api.may_hold_volumes(node).await,
             };
-            self.0.entry(node.uid.clone()).or_insert((now, seen.held.volumes));
+            self.0.entry(node.uid.clone()).or_insert((now, seen.volume_state.has_volumes));
         }
         seen
     }
@@ -97,10 +97,10 @@ pub(crate) fn node_seen(node: &NodeInfo) -> NodeSeen {
         deleting: node.is_being_deleted,
         addresses: node.addresses.iter().filter_map(|address| address.parse().ok()).collect(),
         keys: node.annotations.get(key_file::ANNOTATION).cloned().map(KeyState),
-        held: Held {
-            volumes: node.has_attached_volumes || !node.is_out_of_service(),
-            destroyed: node.labels.contains_key(DESTROYED),
-            freed: node.is_out_of_service(),
+        volume_state: VolumeState {
+            has_volumes: node.has_attached_volumes || !node.is_out_of_service(),
+            is_declared_destroyed: node.labels.contains_key(DESTROYED),
+            is_freed: node.is_out_of_service(),
         },
     }
 }
@@ -120,7 +120,7 @@ mod tests {
             let taints =
                 Vec::from_iter(is_out_of_service.then(|| Taint::new(OUT_OF_SERVICE, None, "NoExecute")));
             let node = NodeInfo { has_attached_volumes: is_attached, taints, ..NodeInfo::default() };
-            assert_eq!(node_seen(&node).held.volumes, may_hold, "{node:?}");
+            assert_eq!(node_seen(&node).volume_state.has_volumes, may_hold, "{node:?}");
         }
     }
 

@@ -244,7 +244,7 @@ impl ClusterOps for RealWorld {
             NodeChange::OrderServer(_)
             | NodeChange::OrderReboot
             | NodeChange::MarkReadyUnknown
-            | NodeChange::SetGone(_) => {}
+            | NodeChange::SetOutOfService(_) => {}
         }
         let kube_client = self.kube_client();
         let api = match kube_client.kube().required(NO_CLIENT_CERT) {
@@ -255,7 +255,7 @@ impl ClusterOps for RealWorld {
         let merge = |metadata| api.merge_node(name, json!({ "metadata": metadata }), Some(uid));
         let result = match change {
             NodeChange::MarkReadyUnknown => api.mark_silent(name, uid, &clock::wall_text()).await,
-            NodeChange::SetGone(gone) => api.set_out_of_service(name, uid, gone).await,
+            NodeChange::SetOutOfService(gone) => api.set_out_of_service(name, uid, gone).await,
             NodeChange::OrderServer(machine) => {
                 let annotations = json!({ FORMER_SERVER: machine.as_str() });
                 merge(json!({ "labels": order_labels(node, Order::Server), "annotations": annotations }))

@@ -69,7 +69,11 @@ impl RealWorld {
             wal: facts.map(K3sFacts::server_data).unwrap_or_default(),
             tombstone: facts.map_or_else(Known::default, |facts| facts.disk.tombstone.clone()),
             // Peers that gossip calls live, although no datagram of theirs has arrived here lately.
-            mute: peers.live().map(|claim| claim.address).filter(|at| !senders.contains(at)).collect(),
+            unproven_addresses: peers
+                .live()
+                .map(|claim| claim.address)
+                .filter(|at| !senders.contains(at))
+                .collect(),
             requests,
             now_unix: muster_sys::edge::clock::wall_seconds(),
             drains: self.survey.read_drains(now),
@@ -77,7 +81,7 @@ impl RealWorld {
             instances: self.instances.read(now),
             restart: self.read_restarts(now, record),
             trial: Some(self.read_trial()),
-            log_end_and_vote: (etcd.log_end, etcd.votes),
+            log_end_and_vote: (etcd.log_end, etcd.is_voter),
             revision: etcd.revision,
             restore: self.read_restore(record).await,
             adoption: Default::default(),

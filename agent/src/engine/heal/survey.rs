@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::decide::hand_over::pods;
-use muster_core::decide::heal::{HeldDrain, Holder, LeaveRequest, NodeSeen, Reach};
+use muster_core::decide::heal::{HeldDrain, LeaseHolder, LeaveRequest, NodeSeen, Reach};
 use muster_core::decide::{Drains, Observed, SurveyReading};
 use muster_core::engine::DrainFor;
 use muster_core::k3s::K3sRole;
@@ -79,11 +79,11 @@ struct Findings {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SurveyInput {
     pub(crate) member_addresses: BTreeSet<IpAddr>,
-    pub(crate) names: BTreeSet<String>,
+    pub(crate) member_names: BTreeSet<String>,
     /// Names of machines that their cloud has terminated.
     pub(crate) terminated: BTreeSet<String>,
     /// Whether a silent machine may have lost its Node.
-    pub(crate) misses_machines: bool,
+    pub(crate) may_have_machine_without_node: bool,
     pub(crate) deletes_dead_agents: bool,
     /// Whether a cloud can confirm that a machine is terminated.
     pub(crate) has_cloud: bool,
@@ -138,13 +138,13 @@ impl Survey {
         });
         match ended.zip(drains.draining.clone()) {
             Some((DrainEnd::Done, name)) => {
-                drains.held.remove(&name);
+                drains.blocked.remove(&name);
                 drains.drained = Some(name);
             }
             Some((DrainEnd::Held(cause) | DrainEnd::Refused(cause) | DrainEnd::Unfinished(cause), name)) => {
                 let earlier =
-                    drains.held.get(&name).map_or(0, |held| held.earlier_attempts.saturating_add(1));
-                drains.held.insert(name, HeldDrain { cause, at: now, earlier_attempts: earlier });
+                    drains.blocked.get(&name).map_or(0, |held| held.earlier_attempts.saturating_add(1));
+                drains.blocked.insert(name, HeldDrain { cause, at: now, earlier_attempts: earlier });
             }
             Some((DrainEnd::Failed, _)) | None => {}
         }
@@ -163,11 +163,11 @@ impl Survey {
         let leave = seen.heal.requests.leave.as_ref();
         if self.leave.as_ref() != leave {
             self.leave = leave.cloned();
-            self.drains.held.remove(&seen.node.name);
+            self.drains.blocked.remove(&seen.node.name);
         }
     }
 
-    pub(crate) fn lease(&self) -> Known<Holder> {
+    pub(crate) fn lease(&self) -> Known<LeaseHolder> {
         self.probe.output.peek(|last| last.found.lease.clone())
     }
 
@@ -243,7 +243,7 @@ impl Sensor for SurveyTask {
     async fn read(&mut self, output: &Output<Findings>) -> Duration {
         let (surveyor, began) = (&self.surveyor, clock::now());
         let input = self.input.borrow().clone();
-        let mut names = input.names.clone();
+        let mut names = input.member_names.clone();
         // Fetch only terminated machines that still have a Node, because the others stay in `terminated` for a day.
         if let Some(census) = output.peek(|last| last.found.census.clone()) {
             names
@@ -280,8 +280,9 @@ impl Sensor for SurveyTask {
         }
         output.update(|last| {
             // A Lease's deadline moves with every renewal, which must not wake the loop.
-            let holder =
-                |lease: &Known<Holder>| lease.yes().map(|holder| (holder.id.clone(), holder.until.is_some()));
+            let holder = |lease: &Known<LeaseHolder>| {
+                lease.yes().map(|holder| (holder.id.clone(), holder.until.is_some()))
+            };
             let found = &mut last.found;
             let changed = holder(&found.lease) != holder(&lease)
                 || holder(&found.turn) != holder(&turn)
@@ -303,7 +304,7 @@ impl Sensor for SurveyTask {
 }
 
 /// Whether this server holds the Lease. `until` is set only for this server's own Lease.
-fn is_held_here(lease: &Known<Holder>) -> bool {
+fn is_held_here(lease: &Known<LeaseHolder>) -> bool {
     lease.yes().is_some_and(|holder| holder.until.is_some())
 }
 
@@ -401,7 +402,7 @@ impl Surveyor {
 
     /// Renews or takes the healer's Lease. A renewal is published at once, because the round may wait seconds for
     /// an unreachable server. A newly won Lease is published only with the round's other findings.
-    async fn renew_lease(&self, output: &Output<Findings>, tracker: &mut LeaseTracker) -> Known<Holder> {
+    async fn renew_lease(&self, output: &Output<Findings>, tracker: &mut LeaseTracker) -> Known<LeaseHolder> {
         let lease = self.lease(lease::HEALER_LEASE, tracker).await;
         output.amend(|last| {
             if is_held_here(&last.found.lease) {
@@ -413,7 +414,7 @@ impl Surveyor {
 
     fn is_steady(
         &self,
-        lease: &Known<Holder>,
+        lease: &Known<LeaseHolder>,
         nodes: &Known<Vec<NodeSeen>>,
         reach: &BTreeMap<IpAddr, Reach>,
     ) -> bool {
@@ -424,7 +425,7 @@ impl Surveyor {
         };
         let nodes = || nodes.iter().filter(|node| !is_replaced(node));
         let is_settled = |node: &NodeSeen| {
-            let is_freed_agent = !node.server && node.held.freed;
+            let is_freed_agent = !node.server && node.volume_state.is_freed;
             let is_changing = node.order.is_some() || node.cordoned || node.deleting;
             is_freed_agent || (node.is_ready() && !is_changing)
         };
@@ -435,7 +436,7 @@ impl Surveyor {
     }
 
     /// Reads a Lease. Renews it if this server holds it, or takes it if it is free.
-    pub(crate) async fn lease(&self, name: &str, tracker: &mut LeaseTracker) -> Known<Holder> {
+    pub(crate) async fn lease(&self, name: &str, tracker: &mut LeaseTracker) -> Known<LeaseHolder> {
         let api = try_yes!(self.kube());
         let seen = match api.lease(name).await {
             Known::Yes(seen) => Some(seen),
@@ -462,7 +463,7 @@ impl Surveyor {
                         tracing::info!(lease = name, "this server holds the Lease now");
                     }
                     tracker.record_write(sent);
-                    return Known::Yes(Holder { id: self.id.clone(), until: tracker.authority_until() });
+                    return Known::Yes(LeaseHolder { id: self.id.clone(), until: tracker.authority_until() });
                 }
                 Err(error) => {
                     tracker.record_failed_write();
@@ -471,7 +472,9 @@ impl Surveyor {
             }
         }
         match tracker.holder() {
-            Some(holder) => Known::Yes(Holder { id: holder.to_owned(), until: tracker.authority_until() }),
+            Some(holder) => {
+                Known::Yes(LeaseHolder { id: holder.to_owned(), until: tracker.authority_until() })
+            }
             None => Known::Absent,
         }
     }
@@ -509,7 +512,7 @@ impl Surveyor {
     /// The census is rare, because the list of all Nodes is long in a large cluster.
     async fn take_census_if_due(&self, output: &Output<Findings>, input: &SurveyInput) {
         let now = clock::now();
-        let is_needed = input.misses_machines || input.deletes_dead_agents;
+        let is_needed = input.may_have_machine_without_node || input.deletes_dead_agents;
         let interval = if is_needed { CENSUS_INTERVAL } else { IDLE_CENSUS_INTERVAL };
         let is_due =
             |last: &Findings| last.found.census.as_ref().is_none_or(|census| now >= census.taken + interval);
@@ -562,7 +565,8 @@ impl Surveyor {
     }
 
     async fn probe(&self, url: &str, trust: &Trust, credentials: Credentials<'_>) -> Reach {
-        let request = HttpRequest { url, trust, credentials, timeout: PROBE_TIMEOUT, most_bytes: 64 * 1024 };
+        let request =
+            HttpRequest { url, trust, credentials, timeout: PROBE_TIMEOUT, max_body_bytes: 64 * 1024 };
         match self.http.get(&request).await {
             Ok(_) => Reach::Answers,
             Err(error) if error.shows_life() && !matches!(trust, Trust::Anyone) => Reach::Answers,

@@ -179,8 +179,10 @@ impl Host {
     /// The host's current warnings. A small path MTU is among them but does not lower the class, because it is the
     /// fault of the network between two machines.
     pub(super) fn warnings(&self) -> Vec<Why> {
-        let shortcomings =
-            self.measurements.as_ref().map(|results| muster_host::shortcomings(results, &self.limits));
+        let shortcomings = self
+            .measurements
+            .as_ref()
+            .map(|results| muster_host::list_violated_limits(results, &self.limits));
         let mut warnings = Vec::from_iter(
             self.last_pass.tolerated.iter().cloned().chain(shortcomings.into_iter().flatten()),
         );
@@ -257,7 +259,7 @@ fn build_pass(plan: &HostPlan, tolerated: Vec<Why>) -> Pass {
 /// - Faults that would block a new machine, on a machine where k3s already runs.
 /// - A firewall that the settings ask to open, and that Muster cannot open.
 /// - Missing files that a spare needs to become a server, a missing SELinux policy, and automatic reboots.
-fn tolerated(plan: &HostPlan, wanted: &HostRequirements) -> Vec<Why> {
+fn list_tolerated_faults(plan: &HostPlan, wanted: &HostRequirements) -> Vec<Why> {
     let blocks_new_machine = |name: &str| row(name).is_some_and(|row| row.blocks == Blocks::Everything);
     let is_reported = |finding: &&muster_host::HostFinding| {
         let shown = (wanted.k3s_runs && blocks_new_machine(&finding.row))
@@ -275,7 +277,7 @@ async fn prepare(state_dir: &std::path::Path, wanted: &HostRequirements) -> Pass
             for report in prepared.reports.iter().filter(|report| !report.succeeded()) {
                 tracing::warn!(row = %report.row, what = %report.what, outcome = ?report.outcome, "host step did not succeed");
             }
-            build_pass(&prepared.plan, tolerated(&prepared.plan, wanted))
+            build_pass(&prepared.plan, list_tolerated_faults(&prepared.plan, wanted))
         }
         // If the journal of host changes cannot be read, a member stops changing the host but keeps running.
         Err(error) if wanted.k3s_runs => {
@@ -310,7 +312,7 @@ async fn measure(data_dir: PathBuf, limits: Limits) -> Option<SlowCheckResults> 
             "machine measured"
         );
     }
-    warn(&muster_host::shortcomings(&seen, &limits));
+    warn(&muster_host::list_violated_limits(&seen, &limits));
     Some(seen)
 }
 
@@ -383,7 +385,7 @@ mod tests {
         for (k3s_runs, blocked, told) in [(false, true, false), (true, false, true)] {
             let wanted = HostRequirements { k3s_runs, ..HostRequirements::default() };
             let plan = muster_host::plan(&facts, &wanted);
-            let Pass { seen, tolerated, .. } = build_pass(&plan, tolerated(&plan, &wanted));
+            let Pass { seen, tolerated, .. } = build_pass(&plan, list_tolerated_faults(&plan, &wanted));
             let is = |why: &Why| why.rule == "host.cgroup.controllers";
             assert_eq!((seen.blocks_all.iter().any(is), tolerated.iter().any(is)), (blocked, told));
         }
@@ -400,7 +402,7 @@ mod tests {
         let facts = muster_host::probe_as(&muster_host::Tree::new(tree.path()), muster_host::Scope::Live);
         for open_firewall in [false, true] {
             let wanted = HostRequirements { open_firewall, ..HostRequirements::default() };
-            let shown = tolerated(&muster_host::plan(&facts, &wanted), &wanted);
+            let shown = list_tolerated_faults(&muster_host::plan(&facts, &wanted), &wanted);
             assert_eq!(shown.iter().any(|finding| finding.rule == "host.firewall"), open_firewall);
         }
     }

@@ -16,7 +16,7 @@ use muster_sys::ledger;
 use tokio::sync::watch;
 
 use super::peer_ports::{PROBE_INTERVAL, PeerPorts, server_ports};
-use super::{HOST_SLOW_INTERVAL, tolerated, warn};
+use super::{HOST_SLOW_INTERVAL, list_tolerated_faults, warn};
 use crate::engine::tasks::{Output, Sensor};
 
 const HAZARD_INTERVAL: Duration = Duration::from_secs(600);
@@ -45,7 +45,10 @@ impl HazardSensor {
 
 /// The unmet requirements that only cause a warning, such as those that would block a machine where no k3s runs yet.
 pub(super) fn list_hazards(tree: &muster_host::Tree, wanted: &HostRequirements) -> Vec<Why> {
-    tolerated(&muster_host::plan(&muster_host::probe_as(tree, muster_host::Scope::Live), wanted), wanted)
+    list_tolerated_faults(
+        &muster_host::plan(&muster_host::probe_as(tree, muster_host::Scope::Live), wanted),
+        wanted,
+    )
 }
 
 impl Sensor for HazardSensor {
@@ -138,7 +141,7 @@ impl Sensor for ClockSensor {
     type Reading = Option<Known<ClockSync>>;
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        let seen = muster_host::clock().await;
+        let seen = muster_host::read_clock_sync().await;
         if self.interval.is_zero() {
             tracing::info!(clock = ?seen, "clock asked");
         }

@@ -84,7 +84,7 @@ impl Fetch {
             tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
         }
         let needs_other_release = match &goal {
-            BinaryGoal::Have(version) | BinaryGoal::Prepare(version) => *version != self.version,
+            BinaryGoal::Install(version) | BinaryGoal::Prepare(version) => *version != self.version,
             BinaryGoal::First(_) => self.binary != Binary::Ready,
             BinaryGoal::Keep(_) => false,
         };
@@ -135,7 +135,7 @@ impl Fetch {
 
     /// The release that k3s starts with next, given the installed one. `None` while it is unknown: a local
     /// file may hold any release.
-    pub(crate) fn release<'a>(
+    pub(crate) fn next_start_release<'a>(
         &'a self,
         installed: Option<&'a str>,
         sources: &[BinarySource],
@@ -145,7 +145,7 @@ impl Fetch {
             BinarySource::Url(_) => false,
         };
         match &self.goal {
-            Some(BinaryGoal::Have(version) | BinaryGoal::Prepare(version)) => Some(version),
+            Some(BinaryGoal::Install(version) | BinaryGoal::Prepare(version)) => Some(version),
             // `installed` is not used here, because it may have been read before the file was in place.
             Some(BinaryGoal::First(_)) if self.binary == Binary::Ready => Some(&self.version),
             Some(BinaryGoal::First(_)) if sources.iter().any(is_local_file) => None,
@@ -167,7 +167,7 @@ impl Fetch {
         self.collect_result();
         match &self.goal {
             Some(BinaryGoal::Keep(_)) => return Binary::Ready,
-            Some(BinaryGoal::Have(version) | BinaryGoal::Prepare(version))
+            Some(BinaryGoal::Install(version) | BinaryGoal::Prepare(version))
                 if self.binary == Binary::Ready && *version != self.version =>
             {
                 self.binary = Binary::Wanted;
@@ -230,9 +230,9 @@ impl Fetch {
         }
         let accepts_any_local_release = matches!(self.goal, Some(BinaryGoal::First(_)));
         let k3s = match &self.goal {
-            Some(BinaryGoal::Have(version) | BinaryGoal::Prepare(version) | BinaryGoal::First(version)) => {
-                self.settings_for(settings, version)
-            }
+            Some(
+                BinaryGoal::Install(version) | BinaryGoal::Prepare(version) | BinaryGoal::First(version),
+            ) => self.settings_for(settings, version),
             Some(BinaryGoal::Keep(_)) => return,
             None => settings.clone(),
         };
@@ -363,11 +363,11 @@ mod tests {
         let here = tempfile::tempdir().unwrap();
         let file = here.path().join("k3s");
         let sources = [BinarySource::Path(file.clone()), BinarySource::Url("https://example.org".into())];
-        assert_eq!(fetch.release(None, &sources), Some("v1.36.3+k3s1"));
+        assert_eq!(fetch.next_start_release(None, &sources), Some("v1.36.3+k3s1"));
         fs::write_atomic(&file, b"k3s", 0o755).unwrap();
-        assert_eq!(fetch.release(None, &sources), None);
+        assert_eq!(fetch.next_start_release(None, &sources), None);
         (fetch.binary, fetch.version) = (Binary::Ready, "v1.33.1+k3s1".into());
-        assert_eq!(fetch.release(None, &sources), Some("v1.33.1+k3s1"));
+        assert_eq!(fetch.next_start_release(None, &sources), Some("v1.33.1+k3s1"));
     }
 
     #[tokio::test]
@@ -391,7 +391,7 @@ mod tests {
     #[test]
     fn another_release_is_wanted_at_once_and_what_is_kept_is_ready() {
         let mut fetch = Fetch::new(Arc::default(), no_peers());
-        let have = |version: &str| BinaryGoal::Have(version.to_owned());
+        let have = |version: &str| BinaryGoal::Install(version.to_owned());
         fetch.set_goal(have("v1.36.3+k3s1"));
         assert_eq!(fetch.binary(Instant::ZERO), Binary::Wanted);
         (fetch.binary, fetch.version) = (Binary::Ready, "v1.36.3+k3s1".into());
@@ -400,7 +400,7 @@ mod tests {
         // Before there is a cluster, whatever this machine brings is good.
         fetch.set_goal(BinaryGoal::First("v1.37.0+k3s1".into()));
         assert_eq!(fetch.binary(Instant::ZERO), Binary::Ready);
-        assert_eq!(fetch.release(Some("v1.36.3+k3s1"), &[]), Some("v1.36.3+k3s1"));
+        assert_eq!(fetch.next_start_release(Some("v1.36.3+k3s1"), &[]), Some("v1.36.3+k3s1"));
         // The machine finds a cluster whose servers have another release.
         fetch.set_goal(have("v1.35.6+k3s1"));
         assert_eq!(fetch.binary(Instant::ZERO), Binary::Wanted);

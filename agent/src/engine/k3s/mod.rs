@@ -84,7 +84,7 @@ pub(crate) struct K3s {
     file_check_scope: Option<(Instant, Scope)>,
     runtime_repair: repair::RuntimeRepair,
     /// Whether `healing.mode` is off, so that damage is reported but not repaired.
-    only_reports: bool,
+    is_healing_off: bool,
     shutdown_grace: Duration,
     /// The result of the last probe, and when it finished.
     facts: Option<(Instant, K3sFacts)>,
@@ -148,7 +148,7 @@ impl K3s {
             file_check: tasks::Probe::new(wake),
             file_check_scope: None,
             runtime_repair: repair::RuntimeRepair::new(&settings.run_dir, wake),
-            only_reports: settings.healing.mode == muster_core::config::HealingMode::Off,
+            is_healing_off: settings.healing.mode == muster_core::config::HealingMode::Off,
             shutdown_grace: muster_k3s::config::render::shutdown_grace(&settings.discovery.clouds),
             facts: None,
             tick_interval: Duration::ZERO,
@@ -223,7 +223,7 @@ impl K3s {
         let on_disk_before = Started::from_current_files(&self.paths);
         // Check the mounts before the data, so that a disk that arrives in between does not look mounted and
         // empty.
-        let missing_mount = data_mounts::missing(&self.paths);
+        let missing_mount = data_mounts::find_missing_mount(&self.paths);
         let facts = self.probe_now().await;
         self.missing_mount = if facts.running_role().yes().is_some() { None } else { missing_mount };
         self.file_sync.run_if(!facts.running_role().is_absent(), || sync::FileSync::new(&self.paths));
@@ -286,7 +286,7 @@ impl K3s {
             version: &self.settings.version,
             is_version_configured: self.settings.is_version_explicit,
             installed: self.installed(),
-            runs: self.running.running.as_deref(),
+            running: self.running.running.as_deref(),
             known_servers: &self.listed_servers(),
             backup_release: of_backup,
             wanted_servers: servers,
@@ -310,7 +310,7 @@ impl K3s {
 
     /// The release that k3s starts with next, for which the host is checked. `None` while it is unknown.
     pub(super) fn release(&self) -> Option<&str> {
-        self.fetch.release(self.installed(), &self.settings.sources)
+        self.fetch.next_start_release(self.installed(), &self.settings.sources)
     }
 
     /// The release that k3s starts with next, if an operator's upgrade has chosen it, or if it is newer than the
@@ -383,7 +383,7 @@ impl K3s {
         let Some((_, facts)) = &self.facts else { return warnings };
         if let Known::Yes(role) = facts.running_role() {
             warnings.extend(self.revert_permanent_changes(&mut settings, role));
-            warnings.extend(seen::unrecorded_start(facts.unit(role), &self.paths));
+            warnings.extend(seen::warn_of_unrecorded_start(facts.unit(role), &self.paths));
         }
         if let Some(node) = facts.endpoints.yes().and_then(|live| live.node.yes()) {
             let other_interface_warning =
@@ -397,7 +397,7 @@ impl K3s {
     }
 
     /// Warnings about changes that other tools made to k3s's services.
-    pub(super) fn foreign_services(&self) -> impl Iterator<Item = Why> + use<> {
+    pub(super) fn warn_of_foreign_services(&self) -> impl Iterator<Item = Why> + use<> {
         let foreign = self.facts().and_then(|facts| facts.competing_service);
         let foreign = foreign.map(|role| {
             Why::new(
@@ -412,7 +412,7 @@ impl K3s {
                 ),
             )
         });
-        foreign.into_iter().chain(foreign_service::why_replaced(&self.paths))
+        foreign.into_iter().chain(foreign_service::warn_of_replaced_service(&self.paths))
     }
 
     /// Warns if the configured release is newer than the cluster's. An older one is normal after `muster upgrade k3s`.

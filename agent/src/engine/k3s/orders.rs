@@ -91,7 +91,7 @@ impl K3s {
 
     /// Stops the server without regard to the order of units. An ordinary stop would deadlock: systemd first waits
     /// for `muster-leave.service`, which waits for this stop.
-    pub(crate) async fn stop_out_of_turn(&mut self) -> Outcome {
+    pub(crate) async fn stop_ignoring_unit_order(&mut self) -> Outcome {
         self.forget_current_run();
         to_outcome([self.init.stop_ignoring_dependencies(K3sRole::Server.service(), STOP_TIMEOUT).await])
     }

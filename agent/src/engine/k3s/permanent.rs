@@ -68,9 +68,9 @@ impl K3s {
     }
 
     /// Adopts the flags of the server that this one joins.
-    pub(crate) fn join_with(&mut self, flags: FlagValues) {
+    pub(crate) fn adopt_server_flags(&mut self, flags: FlagValues) {
         if let Some(permanent) = &mut self.permanent {
-            permanent.join_with(flags);
+            permanent.adopt_flags_of_server(flags);
             self.is_permanent_unsaved = true;
         }
     }

@@ -111,7 +111,7 @@ async fn find(paths: &Paths, scope: Scope) -> DamageSeen {
     let paths = paths.clone();
     tokio::task::spawn_blocking(move || damage::find(&paths, scope)).await.unwrap_or_else(|_| DamageSeen {
         unread: Known::<()>::unknown("k3s's files", "the check has failed").into_result().err(),
-        is_log_in_doubt: true,
+        is_log_unverified: true,
         ..DamageSeen::default()
     })
 }
@@ -217,11 +217,11 @@ impl K3s {
             recent_repairs: repairs.iter().filter(is_recent).count(),
             times_damaged: times_damaged(&repairs),
             times_repaired: count_incidents(&repairs),
-            is_ending_pods: self.runtime_repair.is_running(),
+            is_stopping_pods: self.runtime_repair.is_running(),
             repair_failure: self.runtime_repair.failure.clone(),
             etcd_bytes: damage::etcd_bytes(&self.paths),
             copied_bytes: if is_starting { damage::measure_copies(&self.paths) } else { 0 },
-            is_healing_off: self.only_reports,
+            is_healing_off: self.is_healing_off,
             is_read_only: has_had_data
                 && self.missing_mount.is_none()
                 && data.is_ok_and(|data| is_read_only(&data)),
@@ -303,7 +303,7 @@ mod tests {
     #[test]
     fn files_that_keep_changing_are_not_read_back_to_back() {
         let whole = DamageSeen::default();
-        let changing = DamageSeen { is_log_in_doubt: true, ..DamageSeen::default() };
+        let changing = DamageSeen { is_log_unverified: true, ..DamageSeen::default() };
         let took = Duration::from_secs(20);
         let paths = Paths::under(std::path::Path::new("/unread"));
         let mut check =

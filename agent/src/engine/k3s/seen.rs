@@ -1,6 +1,6 @@
 //! Converts the probed facts about the local k3s into `K3sSeen`, the input of the decisions.
 
-use muster_core::decide::gate::{last_refusal, may_start};
+use muster_core::decide::gate::{explain_last_refusal, may_start};
 use muster_core::decide::{Binary, HostSeen, K3sSeen, UnitSeen};
 use muster_core::k3s::facts::{ForeignKind, UNREADABLE};
 use muster_core::k3s::fault::K3sFault;
@@ -37,7 +37,7 @@ impl K3s {
         }
         // No server has run here yet, so a CA alone is not server data: an operator may have placed it.
         if matches!(record.data, Data::None | Data::Joining { .. }) {
-            seen.server_data = facts.left_by_a_server();
+            seen.server_data = facts.has_run_server();
         }
         let node = facts.endpoints.yes().and_then(|endpoints| endpoints.node.yes());
         seen.not_ready = node.and_then(|node| node.not_ready_message.clone());
@@ -148,11 +148,11 @@ fn find_gate_refusal(facts: &K3sFacts, record: &Record, paths: &Paths) -> Option
         return None;
     }
     let verdict = may_start(role, &gate_facts(paths, Known::Yes(ledger)), &paths.data_dir);
-    Some(last_refusal(verdict))
+    Some(explain_last_refusal(verdict))
 }
 
 /// The warning for a k3s that runs without a record of its start. The gate writes that record.
-pub(super) fn unrecorded_start(unit: &Known<UnitState>, paths: &Paths) -> Option<Why> {
+pub(super) fn warn_of_unrecorded_start(unit: &Known<UnitState>, paths: &Paths) -> Option<Why> {
     if unit.yes()?.is_at_gate() { None } else { Started::warn_if_missing(paths) }
 }
 
@@ -219,7 +219,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let warning = |sub: &str| {
             let unit = UnitState { active: "activating".into(), sub: sub.into(), ..UnitState::default() };
-            unrecorded_start(&Known::Yes(unit), &Paths::under(root.path()))
+            warn_of_unrecorded_start(&Known::Yes(unit), &Paths::under(root.path()))
         };
         assert_eq!(warning("condition"), None);
         assert!(warning("start").is_some_and(|why| why.detail.contains("k3s-started.json")));

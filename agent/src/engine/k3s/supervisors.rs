@@ -64,7 +64,7 @@ impl Supervisors {
 
     /// Asks a machine, possibly this one, for its CA. A second address of this machine is not asked, because
     /// the local k3s would then pass for another machine's.
-    pub(crate) async fn check(&mut self, address: IpAddr, own_ip: IpAddr) {
+    pub(crate) async fn fetch_ca(&mut self, address: IpAddr, own_ip: IpAddr) {
         let served = if address != own_ip && netif::interface_of(address).is_some() {
             Known::Absent
         } else {
@@ -73,9 +73,9 @@ impl Supervisors {
         self.checks.insert(address, (clock::now(), served));
     }
 
-    pub(crate) async fn check_again(&mut self, address: IpAddr, own_ip: IpAddr, now: Instant) {
+    pub(crate) async fn fetch_ca_if_stale(&mut self, address: IpAddr, own_ip: IpAddr, now: Instant) {
         if self.checks.get(&address).is_none_or(|(at, _)| now - *at >= ANSWER_LIFETIME) {
-            self.check(address, own_ip).await;
+            self.fetch_ca(address, own_ip).await;
         }
     }
 
@@ -118,7 +118,7 @@ impl Supervisors {
     }
 
     /// Probes the configured API addresses. No cluster may be created while one answers there.
-    pub(crate) async fn ask_api(
+    pub(crate) async fn probe_api_addresses(
         &mut self,
         settings: &Settings,
         own_ip: IpAddr,
@@ -169,7 +169,7 @@ impl Supervisors {
     }
 
     /// Whether the members were listed since the last call.
-    pub(crate) fn take_fresh(&mut self) -> bool {
+    pub(crate) fn take_members_are_fresh(&mut self) -> bool {
         std::mem::take(&mut self.members_are_fresh)
     }
 
@@ -214,17 +214,17 @@ mod tests {
         let count_requests = || machine.with_story(|_, outside| outside.requests.len());
         machine.call_api(async |_| {
             let mut supervisors = Supervisors::default();
-            supervisors.check_again(SERVER, SERVER, clock::now()).await;
+            supervisors.fetch_ca_if_stale(SERVER, SERVER, clock::now()).await;
             let first = count_requests();
 
             sleep(Duration::from_secs(4)).await;
-            supervisors.check_again(SERVER, SERVER, clock::now()).await;
+            supervisors.fetch_ca_if_stale(SERVER, SERVER, clock::now()).await;
             let ca = supervisors.served_cas().next().unwrap().hash().clone();
             assert_eq!(supervisors.checks(clock::now(), None), [(SERVER, Known::Yes(ca))].into());
             assert_eq!(count_requests(), first);
 
             sleep(Duration::from_secs(1)).await;
-            supervisors.check_again(SERVER, SERVER, clock::now()).await;
+            supervisors.fetch_ca_if_stale(SERVER, SERVER, clock::now()).await;
             assert_eq!(count_requests(), 2 * first);
             assert!(supervisors.checks(clock::now() + ANSWER_LIFETIME, None).is_empty());
         });
@@ -240,7 +240,10 @@ mod tests {
                     .ask_members(SERVER, |_| is_cluster_ca, &Secret::new("secret".to_owned()))
                     .await;
                 assert_eq!(members.yes().map(|list| list[0].node.as_str()), is_cluster_ca.then_some("node2"));
-                assert_eq!([supervisors.take_fresh(), supervisors.take_fresh()], [true, false]);
+                assert_eq!(
+                    [supervisors.take_members_are_fresh(), supervisors.take_members_are_fresh()],
+                    [true, false]
+                );
                 assert_eq!(supervisors.members(clock::now()).yes().is_some(), is_cluster_ca);
                 assert!(supervisors.members(clock::now() + ANSWER_LIFETIME).yes().is_none());
             });

@@ -47,7 +47,7 @@ impl EventWriter {
         status: &Status,
         kube_client: Option<Surveyor>,
     ) {
-        self.queue.note(now, report, status);
+        self.queue.queue_events_of_tick(now, report, status);
         if let Some(finished_write) = self.job.poll() {
             match finished_write {
                 Some(Write::Event(event)) => self.queue.mark_delivered(&event),

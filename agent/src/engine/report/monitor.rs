@@ -134,7 +134,7 @@ async fn send(url: Url, report: &MonitorReport) -> anyhow::Result<()> {
         secrets: &[],
         body,
         timeout: TIMEOUT,
-        most_bytes: MAX_ANSWER_BYTES,
+        max_body_bytes: MAX_ANSWER_BYTES,
     };
 
     let answer = Web::new()?.call(&request).await.map_err(|error| hide_url(error, &url))?;

@@ -230,7 +230,7 @@ impl RealWorld {
 
     pub(crate) fn show(&mut self, seen: &Observed, report: &Report) {
         let now = clock::now();
-        let is_new_phase = self.reporter.timeline.note(now, report.plan.phase);
+        let is_new_phase = self.reporter.timeline.record_phase(now, report.plan.phase);
         self.reporter.decisions.log_tick(now, &self.node.name, report);
         self.reporter.receipts = issue_receipts(seen, &self.settings, report, &self.reporter.warnings);
         let record = lock(&self.ledger).record().clone();
@@ -287,7 +287,8 @@ impl RealWorld {
             reporter.monitor.fault.clone(),
             crate::engine::tasks::last_panic(now),
         ];
-        let config_notes = reporter.config_watcher.as_mut().map_or_else(Vec::new, |watch| watch.why(now));
+        let config_notes =
+            reporter.config_watcher.as_mut().map_or_else(Vec::new, |watch| watch.poll_warnings(now));
         let (timeline, k3s) = (&self.reporter.timeline, self.k3s.version());
         let mut status = Status {
             commit: crate::COMMIT.map(str::to_owned),
@@ -302,7 +303,9 @@ impl RealWorld {
         let core_notes = std::mem::replace(&mut status.notes, notes.into_iter().flatten().collect());
         let (drivers, context) = self.split_off_drivers();
         drivers.show(seen, &context, &mut status);
-        status.notes.extend(core_notes.into_iter().chain(config_notes).chain(self.k3s.foreign_services()));
+        status
+            .notes
+            .extend(core_notes.into_iter().chain(config_notes).chain(self.k3s.warn_of_foreign_services()));
         status.vitals.repairs = Some(seen.k3s.damage.times_repaired).filter(|times| *times > 0);
         status.host.splice(0..0, self.reporter.warnings.iter().cloned());
         status::note_overdue_warnings(&mut status, &mut self.reporter.waits, seen, &self.settings);

@@ -84,7 +84,7 @@ impl VitalsSeen {
             let member = members.iter().find(|member| member.id == id)?;
             Some(member.node_name().to_owned())
         };
-        let damaged = state.map_or(&[][..], |state| &state.damaged[..]);
+        let damaged = state.map_or(&[][..], |state| &state.corrupt_members[..]);
         let etcd = (state.is_some() || last.is_some()).then(|| StatusEtcd {
             leader: state.and_then(|state| name_of_member(state.leader?)),
             damaged: damaged
@@ -101,7 +101,7 @@ impl VitalsSeen {
         let seconds_since = |since: &Instant| (now - *since).as_secs();
         let lacking = self.lacking.iter().map(|(workload, since)| StatusLacking {
             name: workload.name.clone(),
-            pods: workload.pods,
+            pods: workload.unready_pods,
             cause: workload.cause.clone(),
             seconds: seconds_since(since),
         });
@@ -189,7 +189,8 @@ mod tests {
     #[test]
     fn each_fault_has_the_time_at_which_it_began() {
         let mut seen = VitalsSeen::default();
-        let lacks = |name: &str, pods| UnreadyWorkload { name: name.to_owned(), pods, cause: None };
+        let lacks =
+            |name: &str, pods| UnreadyWorkload { name: name.to_owned(), unready_pods: pods, cause: None };
         seen.record_lacking(at(10), Known::Yes(vec![lacks("deployment/a", 1)]));
         seen.record_lacking(at(40), Known::Yes(vec![lacks("deployment/a", 2), lacks("deployment/b", 1)]));
         for (now, renewed) in [(10, "x"), (40, "y"), (70, "y"), (100, "y")] {
@@ -229,8 +230,11 @@ mod tests {
     fn the_leader_is_named_by_its_node() {
         let mut seen = VitalsSeen::default();
         assert!(seen.status(at(1), &[]).is_empty());
-        seen.state =
-            Some(EtcdState { leader: Some(7), alarms: vec!["CORRUPT".to_owned()], damaged: vec![7, 26] });
+        seen.state = Some(EtcdState {
+            leader: Some(7),
+            alarms: vec!["CORRUPT".to_owned()],
+            corrupt_members: vec![7, 26],
+        });
         let member: ListedMember = serde_json::from_str(r#"{"ID":"7","name":"node2-0123abcd"}"#).unwrap();
         let etcd = seen.status(at(1), &[member]).etcd.unwrap();
         assert_eq!((etcd.leader.as_deref(), etcd.alarms.len(), etcd.bytes), (Some("node2"), 1, None));

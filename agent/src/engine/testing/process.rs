@@ -7,7 +7,7 @@ use muster_config::{Env, Flags, Loaded};
 use muster_core::config::Settings;
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::guard::{GuardFacts, Question, Quorum};
-use muster_core::decide::heal::{Holder, RestartSeen};
+use muster_core::decide::heal::{LeaseHolder, RestartSeen};
 use muster_core::decide::{
     Act, HealReadings, Memory, Observed, Outcome, OwnNode, Readings, Report, Retries, SurveyReading, Waits,
 };
@@ -130,7 +130,7 @@ impl<S: Story> Process<S> {
             listener: &mut self.listener,
             mailbox: self.mailbox.clone(),
             claim: self.published.as_ref(),
-            view: &self.view,
+            peer_view: &self.view,
             host: &self.host,
             record: Record::clone(&self.scene.record),
             retries: &mut self.memory.retries,
@@ -144,7 +144,7 @@ impl<S: Story> Process<S> {
 
     fn read_kernel(&self) -> Readings {
         let scene = self.scene.clone();
-        let lease = Known::Yes(Holder { id: id(1).as_str().into(), until: Some(scene.now + TICK) });
+        let lease = Known::Yes(LeaseHolder { id: id(1).as_str().into(), until: Some(scene.now + TICK) });
         let survey = SurveyReading {
             lease: lease.clone(),
             turn: lease,
@@ -160,15 +160,15 @@ impl<S: Story> Process<S> {
         };
         Readings {
             now: scene.now,
-            fresh_cluster: scene.fresh_cluster_id,
+            fresh_cluster_id: scene.fresh_cluster_id,
             node: scene.node,
             record: scene.record,
-            annul: scene.annul_request,
+            annul_request: scene.annul_request,
             permission: scene.permission,
             host: scene.host,
             peers: scene.peers,
-            shared: scene.shared,
-            checks: scene.ca_checks,
+            shared: scene.shared_parameters,
+            ca_checks: scene.ca_checks,
             members: scene.members,
             members_are_fresh: scene.members_are_fresh,
             api: scene.api,

@@ -69,7 +69,7 @@ pub(super) fn install_duty(
     async move {
         let written = place::put(file.as_slice()).context(RISK)?;
         // An unchanged file may need a reload, too, if an earlier attempt ended right after writing it.
-        if !written.is_empty() || !init.has_read_files("muster").await {
+        if !written.is_empty() || !init.has_loaded_unit_files("muster").await {
             init.reload().await.context(RISK)?;
         }
         Ok(())

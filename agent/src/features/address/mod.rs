@@ -101,7 +101,7 @@ impl Driver for AddressDriver {
             },
             pending_duties: self.duties_to_install.clone(),
             installed_duties: self.duties_with_files.clone(),
-            managed_programs: programs::list_managed(),
+            managed_programs: programs::list_managed_programs(),
             unchecked_for: tick.now - self.last_health_check_at,
         }
     }
@@ -129,7 +129,7 @@ impl Driver for AddressDriver {
             }
             // This does not run in the background, because the next steps need the program's port.
             AddressStep::GiveBack(program) => {
-                programs::give_back(program, &*controls.k3s().init).await?;
+                programs::stop_and_restore_config(program, &*controls.k3s().init).await?;
                 Ok(Outcome::Done)
             }
             AddressStep::ArrangeFallback(duty) => {

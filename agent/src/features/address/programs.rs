@@ -47,7 +47,7 @@ fn describe(program: Program) -> Service {
 }
 
 /// The programs whose configuration files Muster has written.
-pub(super) fn list_managed() -> BTreeSet<Program> {
+pub(super) fn list_managed_programs() -> BTreeSet<Program> {
     let is_managed = |program: &Program| {
         let text = fs::known_text(&fs::on_host(describe(*program).file));
         text.assume_absent("the program may be somebody else's")
@@ -57,8 +57,8 @@ pub(super) fn list_managed() -> BTreeSet<Program> {
 }
 
 /// Stops a program, and restores the configuration file that it had before Muster. The file is changed last, so
-/// that [`list_managed`] still finds the program if the stop fails.
-pub(super) async fn give_back(program: Program, init: &dyn Init) -> anyhow::Result<()> {
+/// that [`list_managed_programs`] still finds the program if the stop fails.
+pub(super) async fn stop_and_restore_config(program: Program, init: &dyn Init) -> anyhow::Result<()> {
     let Service { name, file, .. } = describe(program);
     let path = fs::on_host(file);
 
@@ -210,7 +210,7 @@ impl ProgramWorker {
             tracing::info!(program = name, "started");
         } else if !is_unchanged {
             // The running program may have read the file before the change.
-            self.init.reread(name).await.map_err(|error| failed(chain(&error)))?;
+            self.init.reload_service(name).await.map_err(|error| failed(chain(&error)))?;
             tracing::info!(program = name, file, "reads its file again");
         }
         self.running_configs.insert(name, text.to_owned());

@@ -9,7 +9,7 @@ use std::time::Duration;
 use muster_core::backup::{FolderRole, HEARTBEAT_SILENCE, Roster};
 use muster_core::founding::Certificate;
 use muster_core::types::{ClusterId, Instant, Rule, Why};
-use muster_k3s::backup::store::{DescriptionCache, Store};
+use muster_k3s::backup::store::{HeaderCache, Store};
 use muster_sys::edge::clock;
 use muster_sys::edge::store::{StoreError, failed};
 use tokio::sync::watch;
@@ -31,7 +31,7 @@ pub(super) type HeartbeatInput = Option<(Roster, Arc<Certificate>)>;
 pub(super) struct FormerStore {
     pub(super) store: Arc<Store>,
     /// Whether this machine's configuration files name this store.
-    pub(super) is_in_files: bool,
+    pub(super) is_in_config_files: bool,
 }
 
 pub(super) struct HeartbeatWriter {
@@ -41,7 +41,7 @@ pub(super) struct HeartbeatWriter {
     pub(super) restores_automatically: bool,
     pub(super) input: watch::Receiver<HeartbeatInput>,
     pub(super) started_at: Instant,
-    pub(super) cache: DescriptionCache,
+    pub(super) cache: HeaderCache,
     /// The machine that has restored a copy of this cluster, if this server has since taken the folder back.
     pub(super) copied_by: Option<String>,
 }
@@ -70,7 +70,7 @@ impl HeartbeatWriter {
         let (owner, is_copy) = match folder.find_role(certificate, roster.recovery) {
             FolderRole::Owner => {
                 store.write_heartbeat(&folder.complete_roster(roster, certificate)).await?;
-                if let Some(restorer) = folder.find_presumed_copy(certificate) {
+                if let Some(restorer) = folder.find_restore_presuming_our_loss(certificate) {
                     self.copied_by = Some(restorer.name.clone());
                 }
                 return Ok(Outcome::Finished(self.copied_by.as_deref().map(describe_copy)));
@@ -95,7 +95,7 @@ impl HeartbeatWriter {
         let to = self.store.as_ref().map_or("its own machines", |store| store.name()).to_owned();
         let mut warning = None;
 
-        for FormerStore { store, is_in_files } in &self.former_stores {
+        for FormerStore { store, is_in_config_files: is_in_files } in &self.former_stores {
             let write = async {
                 let folder = store.read_folder(&certificate.cluster_id, &mut self.cache).await?;
                 match folder.find_role(certificate, recovery) {

@@ -206,7 +206,7 @@ impl BackupDriver {
         let mut known =
             worker.finder.store.iter().chain(self.former_stores.iter().map(|former| &former.store));
         if known.all(|other| other.name() != store.name()) {
-            self.former_stores.push(FormerStore { store: Arc::new(store), is_in_files });
+            self.former_stores.push(FormerStore { store: Arc::new(store), is_in_config_files: is_in_files });
         }
     }
 
@@ -360,8 +360,9 @@ impl BackupDriver {
             }),
         ];
         let checked = self.seen.store_check.as_ref().zip(worker.settings.backups.store.as_ref());
-        let store_fault =
-            checked.and_then(|((_, check), store)| check.warning(store).or_else(|| check.remark(store)));
+        let store_fault = checked.and_then(|((_, check), store)| {
+            check.warning(store).or_else(|| check.find_write_only_note(store))
+        });
         store_fault
             .into_iter()
             .chain(self.heartbeat.output.peek(|seen| seen.warnings.clone()))

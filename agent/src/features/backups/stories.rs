@@ -66,7 +66,7 @@ impl World {
             return reply(403, "<Error><Code>AccessDenied</Code></Error>");
         }
         if request.uri().path().ends_with(".muster-backup") {
-            self.stored = Some(pack::about_in(request.body()).unwrap().revision);
+            self.stored = Some(pack::parse_header(request.body()).unwrap().revision);
         }
         reply(200, "")
     }

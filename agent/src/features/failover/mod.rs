@@ -96,7 +96,7 @@ impl Driver for FailoverDriver {
 
         let is_on = is_on(seen) == Some(true);
         let targets = if is_on { list_targets(seen) } else { Targets::default() };
-        self.overdue.run_if(targets.has_workers, || OverdueSensor {
+        self.overdue.run_if(targets.has_polling_peers, || OverdueSensor {
             reader: context.reader(),
             leases: KubeletLeases::default(),
         });
@@ -132,7 +132,7 @@ impl Driver for FailoverDriver {
             }
             FailoverStep::MarkAsNew => {
                 let writer = controls.reader().into_writer(&step)?;
-                writer.kube().required(NO_ADMIN)?.mark_origin().await?;
+                writer.kube().required(NO_ADMIN)?.record_origin().await?;
                 self.origin.output.publish(Some(Origin::Annotated));
                 Ok(Outcome::Done)
             }

@@ -90,7 +90,8 @@ impl Sensor for Prober {
         let targets = self.targets.borrow_and_update().clone();
         self.histories.retain(|address, _| targets.all.contains(address));
 
-        let stalled = if targets.are_own_servers { list_stalled(&targets.all) } else { BTreeSet::new() };
+        let stalled =
+            if targets.are_servers_of_this_agent { list_stalled(&targets.all) } else { BTreeSet::new() };
         let mut to_probe = BTreeSet::from_iter(targets.suspects.keys().copied());
         // Probe all servers, because their answers distinguish one dead server from a fault of the local link.
         if !stalled.is_empty() {

@@ -16,7 +16,7 @@ use crate::engine::k3s::fetch::INSTALL_LOCK;
 #[derive(Default)]
 pub(super) struct Images {
     /// The release whose archive this machine needs and lacks.
-    lacks: Option<String>,
+    missing_release: Option<String>,
     /// Whether the missing archive is for the release that the cluster already runs, and not for an upgrade.
     pub(super) is_for_current_release: bool,
     /// Why the last download of the archive failed.
@@ -43,7 +43,7 @@ impl Images {
         let missing =
             upgrade_target.or(upgraded_to).filter(|release| uses_archive && !has_archive_of(release));
         self.is_for_current_release = upgrade_target.is_none();
-        self.lacks = missing.map(str::to_owned);
+        self.missing_release = missing.map(str::to_owned);
         if !uses_archive {
             return None;
         }
@@ -51,16 +51,16 @@ impl Images {
         newest.map(str::to_owned)
     }
 
-    pub(super) fn lacks(&self) -> Option<&str> {
-        self.lacks.as_deref()
+    pub(super) fn missing_release(&self) -> Option<&str> {
+        self.missing_release.as_deref()
     }
 
     pub(super) fn is_in_first_attempt(&self) -> bool {
-        self.lacks.is_some() && self.failure.is_none()
+        self.missing_release.is_some() && self.failure.is_none()
     }
 
     pub(super) fn find_fault(&self) -> Option<Why> {
-        let release = self.lacks.as_ref()?;
+        let release = self.missing_release.as_ref()?;
         let cause = self.failure.as_ref()?;
         if self.is_for_current_release {
             return Some(Why::new(

@@ -69,8 +69,9 @@ impl Driver for UpgradeDriver {
             self.images.observe(&k3s.paths, release.running.as_deref(), next, upgraded_to.as_deref());
 
         // `images.lacks()` is the release whose archive is missing.
-        let attempt =
-            context.attempts::<FetchImages>().find(|(step, _)| self.images.lacks() == Some(&step.release));
+        let attempt = context
+            .attempts::<FetchImages>()
+            .find(|(step, _)| self.images.missing_release() == Some(&step.release));
         self.images.failure = attempt.and_then(|(_, attempt)| attempt.failure.clone());
 
         // Request no download while one runs or is in backoff. `supply` warns meanwhile, with specific advice.
@@ -78,8 +79,9 @@ impl Driver for UpgradeDriver {
         // Also wait for the engine's download of k3s, because this job would write the same binary.
         let may_begin = is_due && !k3s.fetch.is_busy();
         // The archive of the cluster's current release is fetched only after that release's binary is installed.
-        let awaits_binary = self.images.is_for_current_release && k3s.installed() != self.images.lacks();
-        let due_image_fetch = match self.images.lacks() {
+        let awaits_binary =
+            self.images.is_for_current_release && k3s.installed() != self.images.missing_release();
+        let due_image_fetch = match self.images.missing_release() {
             Some(release) if may_begin && !awaits_binary => Some(FetchImages {
                 release: release.to_owned(),
                 is_current_release: self.images.is_for_current_release,
@@ -100,7 +102,7 @@ impl Driver for UpgradeDriver {
                 .and_then(|next| context.find_host_blocker(next))
                 .or(crd_objection),
             images_release,
-            fetches_images: self.images.is_in_first_attempt(),
+            is_fetching_images: self.images.is_in_first_attempt(),
             due_image_fetch,
             restored_release: may_be_restored.then(read_restored).flatten(),
             request: requests::read_unexpired(state_dir, record).ok().flatten(),
@@ -119,7 +121,7 @@ impl Driver for UpgradeDriver {
             return false;
         }
         let has_new_offer = context.k3s().suppliers().borrow().has_new_offer(&self.suppliers, &step.release);
-        has_new_offer || self.images.lacks() != Some(&step.release)
+        has_new_offer || self.images.missing_release() != Some(&step.release)
     }
 
     async fn perform(
@@ -141,7 +143,8 @@ impl Driver for UpgradeDriver {
     }
 
     fn supply(&self, _: View<'_, K3sUpgrade>, supplies: &mut Supplies) {
-        let downloading = if self.images.is_in_first_attempt() { self.images.lacks() } else { None };
+        let downloading =
+            if self.images.is_in_first_attempt() { self.images.missing_release() } else { None };
         supplies.fetching_images_of = downloading.map(str::to_owned);
         supplies.warnings.extend(self.images.find_fault());
     }

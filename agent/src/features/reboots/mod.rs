@@ -73,7 +73,7 @@ impl Driver for RebootDriver {
             // The load balancers still send clients here, so wait. Hand over etcd's leadership meanwhile. etcd
             // drops writes while its leader changes, and during the shutdown that would hit all reconnecting clients.
             if step.get().role == Role::Server {
-                controls.pass_leadership_on().await;
+                controls.hand_over_etcd_leadership().await;
             }
             return Ok(Outcome::Begun);
         }

@@ -106,7 +106,7 @@ impl Ledger {
         let path = state.join("ledger.json");
         let mut cloned_from = None;
         if let Some(text) = fs::read_text(&path)? {
-            let content = content(&path, &text)?;
+            let content = verify_inner_text(&path, &text)?;
             let version = read_version(&path, &content)?;
             if version > VERSION {
                 let cause = format!("it has format {version}, and this program reads format {VERSION}");
@@ -121,7 +121,7 @@ impl Ledger {
                 let bytes =
                     STANDARD.decode(&inner.key).map_err(|_| damaged(&path, "its key is not base64"))?;
                 let key = NodeKey::from_pkcs8(&bytes).map_err(|error| damaged(&path, error))?;
-                let unknown = unknown(&content, &inner);
+                let unknown = find_unknown_fields(&content, &inner);
                 return Ok(Self {
                     path,
                     key,
@@ -221,7 +221,7 @@ impl Ledger {
 pub fn peek(state: &Path) -> Result<Option<Record>, LedgerError> {
     let path = state.join("ledger.json");
     let Some(text) = fs::read_text(&path)? else { return Ok(None) };
-    parse(&path, &content(&path, &text)?).map(|inner| Some(inner.record))
+    parse(&path, &verify_inner_text(&path, &text)?).map(|inner| Some(inner.record))
 }
 
 /// Like [`peek`], but returns a `Known`.
@@ -240,7 +240,7 @@ fn error_position(error: &serde_json::Error) -> String {
 }
 
 /// The inner text, verified against its checksum.
-fn content(path: &Path, text: &str) -> Result<String, LedgerError> {
+fn verify_inner_text(path: &Path, text: &str) -> Result<String, LedgerError> {
     let outer: Outer = serde_json::from_str(text)
         .map_err(|error| damaged(path, format!("not whole at {}", error_position(&error))))?;
     if digest(&outer.ledger) != outer.sha256 {
@@ -266,7 +266,7 @@ fn parse(path: &Path, content: &str) -> Result<Inner, LedgerError> {
     })
 }
 
-fn unknown(content: &str, inner: &Inner) -> Unknown {
+fn find_unknown_fields(content: &str, inner: &Inner) -> Unknown {
     match (serde_json::from_str(content), serde_json::to_value(inner)) {
         (Ok(read), Ok(known)) => Unknown::between(&read, &known),
         // Both conversions succeeded a moment ago.

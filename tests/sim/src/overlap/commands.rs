@@ -1,7 +1,7 @@
 //! `muster reset`, `uninstall` and `remove`: the facts that each reads, its admission, and its effect.
 
 use muster_core::decide::admission::wipe::{Wipe, WipeFacts};
-use muster_core::order::check::removal::SilentNode;
+use muster_core::order::check::removal::NodeToRemove;
 use muster_core::types::Known;
 
 use super::unknown::Fact;
@@ -18,7 +18,7 @@ impl World {
             if has_data { Known::Yes(key_state(machine.maintenance.keys_on_disk)) } else { Known::Absent };
         let mut facts = WipeFacts {
             is_watched: machine.record.pending_adoption_step().map_or(Known::Absent, |_| Known::Yes(())),
-            ledger: Some(machine.record.data.clone()),
+            data_in_ledger: Some(machine.record.data.clone()),
             knows_cluster: machine.record.certificate.is_some(),
             has_data,
             keys: Fact::Keys.read(hidden, keys),
@@ -51,7 +51,7 @@ impl World {
         let Some(cluster) = self.api(server) else { return false };
         let name = self.machine(number).name.clone();
         let Some(node) = self.etcds[cluster].kube.nodes.get(&name) else { return true };
-        let silent = SilentNode {
+        let silent = NodeToRemove {
             name: &name,
             ready: &Fact::Nodes.read(self.hidden_fact(server), Known::Yes(node.ready())),
             is_voter: self.voters().contains(&number),

@@ -198,8 +198,8 @@ impl World {
         let k3s = self.releases.as_mut().map(|releases| releases.said(number)).unwrap_or_default();
         let record = report.plan.commit.as_deref().unwrap_or(&seen.record);
         let settings = &self.settings[usize::from(number) - 1];
-        let mut timeline = Timeline::new(seen.watch.started);
-        timeline.note(seen.now, report.plan.phase);
+        let mut timeline = Timeline::new(seen.watch.muster_started_at);
+        timeline.record_phase(seen.now, report.plan.phase);
 
         Status {
             receipts: self.issued_receipts(number),

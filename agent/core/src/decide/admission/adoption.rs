@@ -3,7 +3,10 @@
 //!
 //! Admission asks about each hazard in turn, and gets the reason if that hazard is present.
 
-use super::{AdmissionPoint, Admitted, Hazard, Operation, Refusal, admit, admit_change, found, recovery, to};
+use super::{
+    AdmissionPoint, Admitted, Hazard, Operation, Refusal, admit, admit_change, find_recovery_hazard,
+    known_hazard, to,
+};
 use crate::gossip::Role;
 use crate::ledger::Record;
 use crate::status::UpgradePlans;
@@ -26,8 +29,8 @@ impl TakeOverFacts<'_> {
             Why::new(Rule::AdoptionBlocked, brief(cause), "see docs/adopt.md#if-a-machine-is-not-taken-over")
         };
         admit(Operation::TakeOver, AdmissionPoint::Request, |hazard| match hazard {
-            Unmanaged => found(self.explain_unmanaged()),
-            WouldNotStart => found(self.obstacle.map(blocked)),
+            Unmanaged => known_hazard(self.explain_unmanaged()),
+            WouldNotStart => known_hazard(self.obstacle.map(blocked)),
             _ => Known::default(),
         })
     }
@@ -78,8 +81,8 @@ pub fn admit_undo(
         Recovery if was_recovered => Known::Yes(refused(
             "the cluster was recovered or restored since this server's adoption".to_owned(),
         )),
-        Recovery => recovery(&record.data),
-        K3sOnTrial => found(is_switching.then(switching)),
+        Recovery => find_recovery_hazard(&record.data),
+        K3sOnTrial => known_hazard(is_switching.then(switching)),
         WouldNotStart => find_obstacle_to_undo(record, adoption_step, old_files).map(refused),
         _ => Known::default(),
     })

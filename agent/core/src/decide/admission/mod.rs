@@ -20,7 +20,7 @@ pub(in crate::decide) use acts::operation_of_remedy;
 pub use acts::{admit_act, leave_operation};
 pub use commits::admit_commit;
 pub use running::{admit_now, admit_revision, hazard, refused_requests};
-pub(in crate::decide) use running::{waits, waits_to_ask};
+pub(in crate::decide) use running::{find_admission_hold, find_wait_before_turn_request};
 
 pub use crate::types::Hazard;
 use crate::types::receipt::Blocker;
@@ -70,7 +70,7 @@ impl Operation {
     /// Looks up one cell of the table. A new operation or hazard does not compile until all its cells are filled.
     /// Each column is described at [`Hazard`].
     #[rustfmt::skip]
-    pub fn under(self, hazard: Hazard) -> Verdict {
+    pub fn verdict_under(self, hazard: Hazard) -> Verdict {
         use Verdict::{Allow as A, Refuse as R, Wait as W};
         #[cfg(test)]
         if let Some(verdict) = tests::cells::changed_verdict(self, hazard) {
@@ -225,7 +225,7 @@ pub fn admit(
     find: impl Fn(Hazard) -> Known<Why>,
 ) -> Result<(), Refusal> {
     for &hazard in Hazard::ALL {
-        let would_stop = match operation.under(hazard) {
+        let would_stop = match operation.verdict_under(hazard) {
             Verdict::Allow => false,
             Verdict::Wait => moment == AdmissionPoint::Act,
             Verdict::Refuse => true,
@@ -246,12 +246,12 @@ fn admit_change<T>(
 }
 
 /// Wraps the result of a check that cannot fail: `None` means that the hazard is absent.
-pub fn found(why: Option<Why>) -> Known<Why> {
+pub fn known_hazard(why: Option<Why>) -> Known<Why> {
     why.map_or(Known::Absent, Known::Yes)
 }
 
 /// [`Hazard::Watched`] is present if another tool still manages this machine's k3s, and Muster only watches it.
-pub(crate) fn watched(is_watched: Known<()>) -> Known<Why> {
+pub(crate) fn find_watched_hazard(is_watched: Known<()>) -> Known<Why> {
     let next = "to let Muster run it, on a server: muster adopt --take-over. To remove Muster here: muster adopt --undo";
     is_watched.map(|()| Why::new(Rule::AdoptionWatching, Hazard::Watched.describe(), next))
 }
@@ -261,16 +261,16 @@ pub(crate) fn watched(is_watched: Known<()>) -> Known<Why> {
 pub fn admit_command(is_watched: &Known<()>) -> Result<(), Refusal> {
     let hazard = Hazard::Watched;
     hazard
-        .reason_unless_absent(watched(is_watched.clone()))
+        .reason_unless_absent(find_watched_hazard(is_watched.clone()))
         .map_or(Ok(()), |why| Err(Refusal { hazard, why }))
 }
 
 /// [`Hazard::Recovery`] is present while the ledger shows a recovery.
-pub(crate) fn recovery(data: &crate::ledger::Data) -> Known<Why> {
+pub(crate) fn find_recovery_hazard(data: &crate::ledger::Data) -> Known<Why> {
     let why = || {
         Why::new(Rule::Recovering, "a recovery is under way on this machine", "wait for its end: muster why")
     };
-    found(matches!(data, crate::ledger::Data::Recovering { .. }).then(why))
+    known_hazard(matches!(data, crate::ledger::Data::Recovering { .. }).then(why))
 }
 
 #[cfg(test)]

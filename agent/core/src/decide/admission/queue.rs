@@ -34,7 +34,7 @@ pub fn list(seen: &Observed) -> Vec<QueueEntry> {
 
 fn list_reported(seen: &Observed) -> Vec<QueueEntry> {
     let mut reported = Vec::new();
-    for answer in features::list_planned(seen) {
+    for answer in features::list_planned_operations(seen) {
         reported.extend(answer.yes().copied());
     }
     reported.sort();
@@ -48,7 +48,7 @@ pub(super) fn find_holder(seen: &Observed, asking: Option<PlannedOperation>) -> 
             return Known::Yes(entry.operation.explain_wait());
         }
     }
-    for answer in features::list_planned(seen) {
+    for answer in features::list_planned_operations(seen) {
         if let Known::Unknown(unread) = answer {
             return Known::Unknown(unread);
         }

@@ -14,7 +14,7 @@ const MIN_OUTAGE_SECONDS: u64 = 5;
 /// The cluster as `muster health --all` sees it.
 #[derive(Debug, Clone, Default)]
 pub struct DrillHealth<'a> {
-    pub is_agent_silent: bool,
+    pub is_status_stale: bool,
     /// The findings that need an action.
     pub problems: Vec<&'a Why>,
     /// A server that does not serve. It is checked separately, because `problems` omits one that has just died.
@@ -23,7 +23,7 @@ pub struct DrillHealth<'a> {
 
 impl DrillHealth<'_> {
     pub fn check(&self) -> Result<(), String> {
-        if self.is_agent_silent {
+        if self.is_status_stale {
             return Err("Muster does not run on this machine, or hangs: systemctl status muster".into());
         }
         let mut problems = self.problems.iter();
@@ -54,7 +54,7 @@ pub struct DrillOutage {
 impl DrillOutage {
     pub fn check(self) -> Result<(), String> {
         let Self { target, seconds, voters, wanted_servers, grace } = self;
-        let max_seconds = target.longest(grace).as_secs();
+        let max_seconds = target.max_duration(grace).as_secs();
         let grace = grace.as_secs();
         let others_keep_quorum = voters.saturating_sub(1) >= majority(voters);
         Err(if wanted_servers < voters {
@@ -112,7 +112,7 @@ impl KeyRotation<'_> {
 }
 
 /// Refuses `muster token rotate` during a manual rotation, because two changes at once would lose a token.
-pub fn token_rotation(has_previous_token_file: bool) -> Result<(), &'static str> {
+pub fn check_token_rotation(has_previous_token_file: bool) -> Result<(), &'static str> {
     let by_hand = "previous-token-file is set here, so somebody changes the token by hand. Finish that first, and remove the key";
     if has_previous_token_file { Err(by_hand) } else { Ok(()) }
 }
@@ -128,14 +128,14 @@ pub fn muster_upgrade(last: Option<MusterStage>) -> Result<(), String> {
 /// The change of k3s's passwords in `muster token rotate`.
 #[derive(Debug, Clone, Default)]
 pub struct PasswordChange {
-    pub is_external: bool,
+    pub has_external_database: bool,
     /// Whether the operator has configured k3s's passwords.
     pub are_configured: bool,
 }
 
 impl PasswordChange {
     pub fn check(&self) -> Result<(), String> {
-        if self.is_external {
+        if self.has_external_database {
             return Err("the cluster is in an external database".into());
         }
         if self.are_configured {
@@ -178,9 +178,9 @@ pub struct K3sUpgrade<'a> {
     /// `k3s.version`, if the operator has set it.
     pub configured_release: Option<&'a str>,
     /// The releases of the live servers.
-    pub running: Vec<&'a str>,
+    pub running_releases: Vec<&'a str>,
     /// The release whose checksum is `k3s.sha256`. `None` without that setting, or if the command has `--sha256`.
-    pub pinned: Option<&'a str>,
+    pub pinned_release: Option<&'a str>,
     /// A source that would supply both the binary and its checksum, so that nothing independent verifies it.
     pub mirror: Option<String>,
 }
@@ -195,11 +195,11 @@ impl K3sUpgrade<'_> {
                 "k3s.version names {named} on this machine, and the newest counts. Change it on all servers first"
             ));
         }
-        self.running
+        self.running_releases
             .iter()
             .try_for_each(|running| check_upgrade(running, release))
             .map_err(|cause| cause.to_string())?;
-        if let Some(pinned) = self.pinned
+        if let Some(pinned) = self.pinned_release
             && pinned != release
             && let Some(mirror) = &self.mirror
         {
@@ -231,7 +231,7 @@ mod tests {
         let with = |why| DrillHealth { problems: vec![why], ..DrillHealth::default() };
         let unsure = DrillHealth { not_serving: Some("node2"), ..DrillHealth::default() };
         assert_eq!(DrillHealth::default().check(), Ok(()));
-        refuses(DrillHealth { is_agent_silent: true, ..DrillHealth::default() }.check(), "hangs");
+        refuses(DrillHealth { is_status_stale: true, ..DrillHealth::default() }.check(), "hangs");
         refuses(with(&silent).check(), "server-silent");
         refuses(with(&untried).check(), "backup-untried");
         refuses(unsure.check(), "node2");
@@ -280,7 +280,7 @@ mod tests {
     fn only_passwords_that_muster_made_in_etcd_are_changed() {
         let none = PasswordChange::default;
         assert_eq!(none().check(), Ok(()));
-        refuses(PasswordChange { is_external: true, ..none() }.check(), "database");
+        refuses(PasswordChange { has_external_database: true, ..none() }.check(), "database");
         refuses(PasswordChange { are_configured: true, ..none() }.check(), "token-file");
     }
 
@@ -297,14 +297,18 @@ mod tests {
     #[test]
     fn an_upgrade_skips_no_release_and_keeps_the_operators_pins() {
         let mirror = Some("mirror".to_owned());
-        let upgrade =
-            || K3sUpgrade { release: NEXT, running: vec![NOW], mirror: mirror.clone(), ..Default::default() };
+        let upgrade = || K3sUpgrade {
+            release: NEXT,
+            running_releases: vec![NOW],
+            mirror: mirror.clone(),
+            ..Default::default()
+        };
         assert_eq!(
-            K3sUpgrade { pinned: Some(NEXT), configured_release: Some(NOW), ..upgrade() }.check(),
+            K3sUpgrade { pinned_release: Some(NEXT), configured_release: Some(NOW), ..upgrade() }.check(),
             Ok(())
         );
-        assert!(K3sUpgrade { running: vec![NOW, OLD], ..upgrade() }.check().is_err());
+        assert!(K3sUpgrade { running_releases: vec![NOW, OLD], ..upgrade() }.check().is_err());
         refuses(K3sUpgrade { configured_release: Some("v1.37.2+k3s1"), ..upgrade() }.check(), "k3s.version");
-        refuses(K3sUpgrade { pinned: Some(NOW), ..upgrade() }.check(), "--sha256");
+        refuses(K3sUpgrade { pinned_release: Some(NOW), ..upgrade() }.check(), "--sha256");
     }
 }

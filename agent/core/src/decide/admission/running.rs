@@ -5,11 +5,11 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use super::{
-    AdmissionPoint, Admitted, Hazard, Operation, Refusal, admit, admit_change, found, queue, recovery, to,
-    watched,
+    AdmissionPoint, Admitted, Hazard, Operation, Refusal, admit, admit_change, find_recovery_hazard,
+    find_watched_hazard, known_hazard, queue, to,
 };
 use crate::decide::change::rollback::runs_failed_release;
-use crate::decide::change::settings::may_have_changed;
+use crate::decide::change::settings::must_assume_settings_changed;
 use crate::decide::change::turn_waits::{find_restart_blocker, wait_after_restart};
 use crate::decide::hand_over::pods;
 use crate::decide::heal::quorum::{self, MemberChange};
@@ -26,33 +26,35 @@ pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
     let is_server = seen.record.is_member_server();
     // The hazard is present if there is advice on what to wait for.
     let present_if = |rule, advice: Option<Cow<'static, str>>| {
-        found(advice.map(|advice| Why::new(rule, hazard.describe(), advice)))
+        known_hazard(advice.map(|advice| Why::new(rule, hazard.describe(), advice)))
     };
     match hazard {
-        Watched => watched(seen.record.pending_adoption_step().map_or(Known::Absent, |_| Known::Yes(()))),
-        Recovery => recovery(&seen.record.data),
+        Watched => {
+            find_watched_hazard(seen.record.pending_adoption_step().map_or(Known::Absent, |_| Known::Yes(())))
+        }
+        Recovery => find_recovery_hazard(&seen.record.data),
         Split if is_server => {
-            found(seen.record.certificate.as_ref().and_then(|certificate| split(seen, certificate)))
+            known_hazard(seen.record.certificate.as_ref().and_then(|certificate| split(seen, certificate)))
         }
         KeysDiffer if is_server => features::find_hazard(seen, hazard),
-        ServerWatched => found(first_watched(seen.other_servers())),
+        ServerWatched => known_hazard(first_watched(seen.other_servers())),
         // A machine with a worker token takes no part in a change of the token.
-        AgentWatched => found(first_watched(
+        AgentWatched => known_hazard(first_watched(
             seen.live_members().filter(|claim| claim.role == Role::Agent && !claim.token.worker),
         )),
         Paused => present_if(Rule::Paused, pause::advise_if_paused(seen)),
         WouldNotStart => present_if(Rule::K3sSettingsChanged, find_restart_blocker(seen)),
-        ServerLeaving if is_server => found(server_leaves(seen)),
+        ServerLeaving if is_server => known_hazard(server_leaves(seen)),
         Needed if is_server => check_quorum_without_us(seen),
         SettingsUntried => present_if(Rule::K3sSettingsChanged, settings_are_untried(seen)),
         K3sOnTrial => present_if(Rule::K3sUpgrade, k3s_is_on_trial(seen)),
         Busy => queue::find_holder(seen, None),
         Unhealthy => match features::find_hazard(seen, hazard) {
-            Known::Absent if is_server => found(find_unhealthy_server(seen)),
+            Known::Absent if is_server => known_hazard(find_unhealthy_server(seen)),
             Known::Absent => present_if(Rule::MachineUnwell, find_unhealthy_agent(seen)),
             from_feature => from_feature,
         },
-        Budget => found(find_budget_block(seen).or_else(|| pods::find_hold(seen))),
+        Budget => known_hazard(find_budget_block(seen).or_else(|| pods::find_reason_to_wait(seen))),
         // These concern only servers.
         Split | KeysDiffer | ServerLeaving | Needed => Known::Absent,
         // `muster adopt --take-over` checks for servers without Muster before it gives its order.
@@ -87,13 +89,19 @@ pub fn admit_revision(
 }
 
 /// What an operation waits for.
-pub(in crate::decide) fn waits(seen: &Observed, operation: Operation) -> Option<Cow<'static, str>> {
+pub(in crate::decide) fn find_admission_hold(
+    seen: &Observed,
+    operation: Operation,
+) -> Option<Cow<'static, str>> {
     admit_now(seen, operation).err().map(|refusal| refusal.why.next)
 }
 
 /// What an operation waits for before it requests the turn. `Unhealthy` is ignored, so that
 /// the request stands while another machine restarts, and the order of the turns is kept.
-pub(in crate::decide) fn waits_to_ask(seen: &Observed, operation: Operation) -> Option<Cow<'static, str>> {
+pub(in crate::decide) fn find_wait_before_turn_request(
+    seen: &Observed,
+    operation: Operation,
+) -> Option<Cow<'static, str>> {
     let find = |kind| {
         if kind == Hazard::Unhealthy { Known::Absent } else { hazard_for(seen, operation, kind) }
     };
@@ -108,7 +116,7 @@ pub fn refused_requests(seen: &Observed) -> BTreeMap<String, Why> {
         return BTreeMap::new();
     }
 
-    let find = |kind| found(hazard(seen, kind).yes().cloned());
+    let find = |kind| known_hazard(hazard(seen, kind).yes().cloned());
     let refused = |operation: Operation| {
         let refusal = admit(operation, AdmissionPoint::Request, find).err()?;
         Some((operation.name().to_owned(), refusal.why))
@@ -120,10 +128,10 @@ pub fn refused_requests(seen: &Observed) -> BTreeMap<String, Why> {
 
 fn first_watched<'a>(mut machines: impl Iterator<Item = &'a Claim>) -> Option<Why> {
     let is_watched = |claim: &&Claim| claim.adoption.as_ref().is_some_and(|adoption| adoption.watched);
-    Some(watched_elsewhere(&machines.find(is_watched)?.name))
+    Some(explain_watched_machine(&machines.find(is_watched)?.name))
 }
 
-pub(crate) fn watched_elsewhere(name: &str) -> Why {
+pub(crate) fn explain_watched_machine(name: &str) -> Why {
     let next = format!("let Muster take it over: muster adopt --take-over. Or switch {name} off");
     Why::new(Rule::AdoptionWatching, format!("Muster only watches k3s on {name}"), next)
 }
@@ -175,7 +183,7 @@ fn settings_are_untried(seen: &Observed) -> Option<Cow<'static, str>> {
     let restart = &seen.heal.restart;
     let is_untried = !restart.changed_settings.is_empty()
         || restart.settings.trial_started_at.is_some()
-        || may_have_changed(seen.view());
+        || must_assume_settings_changed(seen.view());
     (is_untried && !restart.release.is_binary_replaced)
         .then(|| "waits until k3s has worked with its changed settings".into())
 }

@@ -29,7 +29,7 @@ fn an_unknown_hazard_stops_what_a_present_one_stops() {
         {
             let find = |asked| if asked == hazard { fact.clone() } else { Known::Absent };
             let stops = |moment| admit(operation, moment, find).err().map(|refusal| refusal.hazard);
-            let verdict = operation.under(hazard);
+            let verdict = operation.verdict_under(hazard);
             assert_eq!(stops(AdmissionPoint::Act), (verdict != Verdict::Allow).then_some(hazard));
             assert_eq!(stops(AdmissionPoint::Request), (verdict == Verdict::Refuse).then_some(hazard));
         }

@@ -7,7 +7,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::{Admitted, Hazard, Operation, Refusal, admit_change, found, recovery, to, watched};
+use super::{
+    Admitted, Hazard, Operation, Refusal, admit_change, find_recovery_hazard, find_watched_hazard,
+    known_hazard, to,
+};
 use crate::decide::heal::quorum::majority;
 use crate::ledger::{Data, Record};
 use crate::types::{KeyState, Known, Rule, Why};
@@ -28,7 +31,7 @@ pub struct WipeFacts {
     /// Present if another tool still manages k3s here, and Muster only watches it.
     pub is_watched: Known<()>,
     /// What the ledger says about k3s's data. `None` if the ledger is unreadable, so no recovery can continue.
-    pub ledger: Option<Data>,
+    pub data_in_ledger: Option<Data>,
     /// Whether this machine has a trace of a cluster: its CA, a token that names it, or its certificate.
     pub knows_cluster: bool,
     /// Whether a database of the cluster is on this disk, or may be.
@@ -58,13 +61,13 @@ impl WipeFacts {
         use Hazard::*;
         let operation = if gives_up_cluster { Operation::GiveUp } else { Operation::Wipe };
         admit_change(to::WipeMachine, operation, |hazard| match hazard {
-            Watched => watched(self.is_watched.clone()),
-            Recovery => self.ledger.as_ref().map_or(Known::Absent, recovery),
+            Watched => find_watched_hazard(self.is_watched.clone()),
+            Recovery => self.data_in_ledger.as_ref().map_or(Known::Absent, find_recovery_hazard),
             // No other server answers, so there are no keys to compare. `Needed` protects a last server's data.
             KeysDiffer if self.servers.is_empty() => Known::Absent,
             KeysDiffer => self.find_unshared_key(),
-            Needed => found(self.explain_why_needed(wipe)),
-            WouldFound => found(self.explain_second_cluster()),
+            Needed => known_hazard(self.explain_why_needed(wipe)),
+            WouldFound => known_hazard(self.explain_second_cluster()),
             _ => Known::default(),
         })
     }
@@ -90,7 +93,7 @@ impl WipeFacts {
         self.other_servers_keys.as_ref().and_then(|other_keys| {
             let is_shared = other_keys.iter().any(|keys| Some(keys) == local_keys || keys.is_rotated());
             let detail = "no other server has this server's key, so it may be the only key to some Secrets";
-            found((!is_shared).then(|| {
+            known_hazard((!is_shared).then(|| {
                 Why::new(Rule::SecretsKeysDiffer, detail, "run on every server: muster secrets repair")
             }))
         })
@@ -153,10 +156,10 @@ pub fn admit_deletion(data: &Data, serves: &Known<bool>) -> Result<Admitted<to::
             )
         };
         let is_serving_member = serves && matches!(data, Data::Member { .. });
-        found((!is_serving_member).then(why))
+        known_hazard((!is_serving_member).then(why))
     };
     admit_change(to::DeleteDiscarded, Operation::DeleteDiscarded, |hazard| match hazard {
-        Recovery => recovery(data),
+        Recovery => find_recovery_hazard(data),
         NotServing => serves.clone().and_then(not_serving),
         _ => Known::default(),
     })
@@ -167,9 +170,11 @@ pub fn admit_deletion(data: &Data, serves: &Known<bool>) -> Result<Admitted<to::
 pub fn admit_removal(record: &Record, may_run: Option<&Why>) -> Result<Admitted<to::DeleteNode>, Refusal> {
     use Hazard::*;
     admit_change(to::DeleteNode, Operation::Remove, |hazard| match hazard {
-        Watched => watched(record.pending_adoption_step().map_or(Known::Absent, |_| Known::Yes(()))),
-        Recovery => recovery(&record.data),
-        MayRun => found(may_run.cloned()),
+        Watched => {
+            find_watched_hazard(record.pending_adoption_step().map_or(Known::Absent, |_| Known::Yes(())))
+        }
+        Recovery => find_recovery_hazard(&record.data),
+        MayRun => known_hazard(may_run.cloned()),
         _ => Known::default(),
     })
 }

@@ -59,7 +59,7 @@ pub struct SettingsSeen {
 pub struct MachineHealth {
     pub unhealthy: Option<Unhealthy>,
     /// Whether the current trial follows a restart in this machine's turn, and not a crash or a start by hand.
-    pub in_turn: bool,
+    pub is_trial_after_turn: bool,
     /// A workload that stopped recently, outside a trial.
     pub stopped_workload: Option<String>,
     /// The workloads that have not run for a long time, whether or not they ever did. They delay no restart.

@@ -23,9 +23,9 @@ const RECREATE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct Releases {
     /// The release of k3s that runs here now.
-    pub(super) runs: Option<String>,
+    pub(super) running: Option<String>,
     /// The last release that has passed the health checks here.
-    pub(super) ran: Option<String>,
+    pub(super) last_healthy: Option<String>,
     pub(super) servers_agree: bool,
 }
 
@@ -51,7 +51,7 @@ impl HelmJobs {
         self.unfinished_job =
             jobs.iter().find(|(_, is_finished)| !**is_finished).map(|(name, _)| name.clone());
 
-        let Releases { runs, ran, servers_agree } = &self.releases;
+        let Releases { running: runs, last_healthy: ran, servers_agree } = &self.releases;
         let saved_release =
             saved.iter().find_map(|entry| entry.strip_prefix(FINISHED_WITH)).or(ran.as_deref());
         let are_jobs_done = *servers_agree && self.unfinished_job.is_none();
@@ -118,7 +118,7 @@ mod tests {
             jobs.extend(is_finished.map(|is_finished| ("job traefik".to_owned(), is_finished)));
 
             self.helm.releases =
-                Releases { runs: Some(release.into()), ran: Some(release.into()), servers_agree };
+                Releases { running: Some(release.into()), last_healthy: Some(release.into()), servers_agree };
             self.saved = self.helm.record(self.now, jobs, &self.saved).into_iter().collect();
             self.helm.find_obstacle(self.now).is_some()
         }

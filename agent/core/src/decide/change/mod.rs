@@ -14,7 +14,7 @@ pub mod trial_limits;
 pub mod turn_waits;
 
 pub use restart::{RENEW_BEFORE, is_due, wants_turn};
-pub(super) use restart::{RENEW_NOW, operations_of_restart, plan_due_restart, waits_for_turn};
+pub(super) use restart::{RENEW_NOW, find_turn_hold, operations_of_restart, plan_due_restart};
 pub(super) use rollback::{
     has_unproven_release, is_on_trial, is_release_rollback_staged, judge_release_trial, plan_release_rollback,
 };

@@ -17,19 +17,19 @@ use std::time::Duration;
 
 use super::due::{Due, RequiredServers};
 use super::rollback::{is_release_rollback_staged, plan_release_rollback, runs_failed_release};
-use super::settings::{is_settings_rollback_staged, may_have_changed, plan_settings_rollback};
+use super::settings::{is_settings_rollback_staged, must_assume_settings_changed, plan_settings_rollback};
 use super::trial;
 use super::turn_waits::{
     hash_node_id, restarted_within, wait_after_restart, wait_for_agent_slot, wait_for_missing_server,
     wait_for_operator, wait_for_third_server,
 };
-use crate::decide::admission::{Operation, waits, waits_to_ask};
+use crate::decide::admission::{Operation, find_admission_hold, find_wait_before_turn_request};
 use crate::decide::facts::Binary;
 use crate::decide::heal::Reach;
 use crate::decide::heal::quorum::{restart_stops_api, voters};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, RepairCause};
-use crate::decide::ready::lacks_binary;
+use crate::decide::ready::explain_missing_binary;
 use crate::decide::{damage, features, shared_settings, take_over};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
@@ -43,10 +43,12 @@ const REASONS: &[Reason] =
     &[due_for_expiring_certificates, due_for_damaged_program, due_for_changed_settings];
 
 fn list_due(seen: &Observed, role: Role) -> impl Iterator<Item = Due<Act>> {
-    let due =
-        REASONS.iter().filter_map(move |reason| reason(seen, role)).chain(features::list_due(seen, role));
+    let due = REASONS
+        .iter()
+        .filter_map(move |reason| reason(seen, role))
+        .chain(features::list_due_actions(seen, role));
     // A hold by admission replaces the restart's own hold, which may advise a restart by hand that would do harm.
-    due.map(|due| Due { hold: waits_to_ask(seen, due.operation).or(due.hold), ..due })
+    due.map(|due| Due { hold: find_wait_before_turn_request(seen, due.operation).or(due.hold), ..due })
 }
 
 /// The operations that admission must allow for a restart of k3s now. One restart serves every reason that is due.
@@ -93,7 +95,7 @@ pub(in crate::decide) fn plan_due_restart(
 ) {
     plan.why.extend(trial::report_lasting_faults(seen));
     if matches!(seen.k3s.binary, Binary::Failed { .. }) {
-        plan.why.extend(lacks_binary(seen));
+        plan.why.extend(explain_missing_binary(seen));
     }
     // A rollback waits for no turn, because the other machines wait for this one to be healthy.
     if runs_failed_release(seen) && is_release_rollback_staged(seen) {
@@ -102,7 +104,8 @@ pub(in crate::decide) fn plan_due_restart(
     if is_settings_rollback_staged(seen) {
         return plan.acts.extend(plan_settings_rollback(seen, role));
     }
-    let with_admission = |due: Due<Act>| Due { hold: due.hold.or_else(|| waits(seen, due.operation)), ..due };
+    let with_admission =
+        |due: Due<Act>| Due { hold: due.hold.or_else(|| find_admission_hold(seen, due.operation)), ..due };
     let due: Vec<Due<Act>> = list_due(seen, role).map(with_admission).collect();
     let unheld = || due.iter().filter(|due| due.hold.is_none());
     let server_hold = match unheld().map(|due| due.required_servers).min() {
@@ -126,7 +129,7 @@ pub(in crate::decide) fn plan_due_restart(
 }
 
 /// Why this machine's turn to restart has not come, for a restart that has no reason in [`REASONS`].
-pub(in crate::decide) fn waits_for_turn(
+pub(in crate::decide) fn find_turn_hold(
     seen: &Observed,
     role: Role,
     certificate: &Certificate,
@@ -244,7 +247,7 @@ fn due_for_changed_settings(seen: &Observed, role: Role) -> Option<Due<Act>> {
         .filter(|wanted| restart.release.staged.as_ref() == Some(&wanted.release));
     let stops_api = role == Role::Server && restart_stops_api(voters(seen.own_members()).count());
     // If the record of the settings that k3s started with is lost, Muster cannot compare, and may assume a change.
-    let is_change_assumed = may_have_changed(seen.view());
+    let is_change_assumed = must_assume_settings_changed(seen.view());
     if !is_change_assumed && restart.changed_settings.is_empty() {
         return None;
     }
@@ -259,7 +262,7 @@ fn due_for_changed_settings(seen: &Observed, role: Role) -> Option<Due<Act>> {
                 .into(),
         )
     } else if is_ordered_by_revision {
-        shared_settings::waits_for_servers(seen.view(), role).or_else(wait_for_slot)
+        shared_settings::explain_wait_for_server(seen.view(), role).or_else(wait_for_slot)
     } else if stops_api && !is_outage_allowed {
         let by_hand = "to apply them: systemctl restart k3s. The API is down for a few seconds then, so Muster leaves it to you";
         wait_for_missing_server(seen.view()).or(Some(by_hand.into()))

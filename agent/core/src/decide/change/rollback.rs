@@ -8,7 +8,7 @@ use crate::config::revisions::Progress;
 use crate::decide::heal::RestartSeen;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
-use crate::decide::release::{find_upgrade_request, halted};
+use crate::decide::release::{find_own_halted_upgrade, find_upgrade_request};
 use crate::decide::rules::{Case, RuleResult};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
@@ -31,7 +31,7 @@ pub(in crate::decide) fn has_unproven_release(seen: &Observed, restart: &Restart
 /// Whether the running release has failed its trial here.
 pub(in crate::decide) fn runs_failed_release(seen: &Observed) -> bool {
     let running = seen.heal.restart.release.running.as_ref();
-    halted(&seen.record, &seen.peers).is_some_and(|halted| Some(&halted.release) == running)
+    find_own_halted_upgrade(&seen.record, &seen.peers).is_some_and(|halted| Some(&halted.release) == running)
 }
 
 /// Whether a release or changed settings are on trial here. If the server then fails to serve, it is rolled back

@@ -8,7 +8,7 @@ use super::turn_waits::{RESTART_TIMEOUT, find_restart_blocker, restarted_within}
 use crate::decide::heal::RestartSeen;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
-use crate::decide::release::halted;
+use crate::decide::release::find_own_halted_upgrade;
 use crate::decide::rules::{Case, RuleResult};
 use crate::feature::View;
 use crate::gossip::{Role, Unhealthy};
@@ -82,7 +82,8 @@ impl SettingsTrial {
     /// Remembers a faulty release, and returns true once the machine is healthy with another release.
     fn should_retry_after_faulty_release(&mut self, seen: &Observed, restart: &RestartSeen) -> bool {
         // An upgrade of k3s is halted when its release has failed a trial.
-        let faulty_release = halted(&seen.record, &seen.peers).map(|upgrade| &upgrade.release);
+        let faulty_release =
+            find_own_halted_upgrade(&seen.record, &seen.peers).map(|upgrade| &upgrade.release);
         let runs_faulty_release =
             faulty_release.is_some() && faulty_release == restart.release.running.as_ref();
         if restart.settings.failure_cause.is_none() {
@@ -145,7 +146,7 @@ pub(in crate::decide) fn plan_settings_rollback(seen: &Observed, role: Role) -> 
 /// Muster finds changed settings by comparing them with a record of those that k3s was started with. If that record
 /// is lost while an upgrade or a revision is waiting, it assumes a change. That causes a restart, so k3s must be
 /// Ready, and the restart must not also switch to a replaced binary.
-pub fn may_have_changed(seen: View<'_>) -> bool {
+pub fn must_assume_settings_changed(seen: View<'_>) -> bool {
     let RestartSeen { settings, release, .. } = seen.restart;
     let is_change_waiting = seen.condition.revision.is_restart_ordered || release.staged.is_some();
     let can_restart = !release.is_binary_replaced && seen.k3s.ready.yes() == Some(&true);

@@ -46,7 +46,7 @@ const TEST_POD: &str = "a test pod";
 pub struct Check {
     pub began: Instant,
     /// Whether each workload of the system runs, or why the API did not serve the reads.
-    pub found: Result<BTreeMap<String, bool>, Unread>,
+    pub workloads: Result<BTreeMap<String, bool>, Unread>,
 }
 
 /// Identifies one start of k3s.
@@ -107,8 +107,8 @@ impl Trial {
         self.in_turn |= !self.passed && is_planned_start;
         self.pods.clone_from(&seen.condition.pods);
         self.helm_jobs.releases = Releases {
-            runs: running_release.map(str::to_owned),
-            ran: seen.record.ran.clone(),
+            running: running_release.map(str::to_owned),
+            last_healthy: seen.record.ran.clone(),
             servers_agree: seen.other_servers().all(|claim| claim.k3s_version.as_deref() == running_release),
         };
     }
@@ -134,15 +134,11 @@ impl Trial {
 
     /// Records a check. `saved` lists the workloads that ran before; if it is unreadable, all are assumed to have.
     /// Returns the new list if it must be saved.
-    pub fn record_against(
-        &mut self,
-        check: Check,
-        saved: Known<BTreeSet<String>>,
-    ) -> Option<BTreeSet<String>> {
-        let all_workloads = || check.found.iter().flat_map(BTreeMap::keys).cloned().collect();
+    pub fn record_check(&mut self, check: Check, saved: Known<BTreeSet<String>>) -> Option<BTreeSet<String>> {
+        let all_workloads = || check.workloads.iter().flat_map(BTreeMap::keys).cloned().collect();
         let saved = saved.into_result().ok().map(Option::unwrap_or_default);
         let mut ran_before = saved.clone().unwrap_or_else(all_workloads);
-        let was_read = check.found.is_ok();
+        let was_read = check.workloads.is_ok();
         self.record(check, &mut ran_before);
         (self.passed && was_read && saved.as_ref() != Some(&ran_before)).then_some(ran_before)
     }
@@ -154,7 +150,7 @@ impl Trial {
             return;
         }
         self.checked_at = Some(now);
-        let (jobs, workloads): (BTreeMap<_, _>, _) = match check.found {
+        let (jobs, workloads): (BTreeMap<_, _>, _) = match check.workloads {
             Ok(found) => found.into_iter().partition(|(name, _)| name.starts_with(helm_jobs::PREFIX)),
             Err(unread) => return self.fail(unread.cause.into_owned(), now),
         };
@@ -225,7 +221,7 @@ impl Trial {
         let broken = self.idle_since.iter().filter(|(_, since)| now - **since >= BROKEN_AFTER);
         MachineHealth {
             unhealthy,
-            in_turn: self.in_turn,
+            is_trial_after_turn: self.in_turn,
             stopped_workload: stopped,
             pods: self.pods.clone(),
             helm_job: self.helm_jobs.find_obstacle(now),
@@ -238,7 +234,7 @@ impl Trial {
 /// gossiped. A ready server also gossips its trial, but an agent does so only in its turn.
 pub fn unhealthy_claim(seen: &Observed, role: Role) -> Option<Unhealthy> {
     let health = &seen.heal.restart.health;
-    let shows_health = if role == Role::Server { seen.is_ready(role) } else { health.in_turn };
+    let shows_health = if role == Role::Server { seen.is_ready(role) } else { health.is_trial_after_turn };
     let settings_failure = super::settings::failure_claim(seen);
     if !shows_health {
         return settings_failure;
@@ -294,7 +290,8 @@ pub(super) fn report_lasting_faults(seen: &Observed) -> impl Iterator<Item = Why
     let halted =
         agents_wait_claim(seen).filter(|agent| agent.halted).zip(seen.heal.restart.release.running.as_ref());
     faults.chain(
-        halted.map(|(agent, release)| crate::decide::release::halted_on_agent(&agent.name, release, "")),
+        halted
+            .map(|(agent, release)| crate::decide::release::explain_halt_on_agent(&agent.name, release, "")),
     )
 }
 
@@ -320,7 +317,7 @@ mod tests {
             let began = Instant::from_secs(second);
             let unread =
                 |cause: &str| Unread { what: "the workloads".into(), cause: cause.to_owned().into() };
-            self.0.record(Check { began, found: found.map(owned).map_err(unread) }, &mut self.1);
+            self.0.record(Check { began, workloads: found.map(owned).map_err(unread) }, &mut self.1);
             self.0.health(began)
         }
 
@@ -339,8 +336,8 @@ mod tests {
         let Machine(mut trial, _) = Machine::started(&[]);
         let mut finds = |second, runs| {
             let check =
-                Check { began: Instant::from_secs(second), found: Ok([(DNS.to_owned(), runs)].into()) };
-            let unsaved = trial.record_against(check, Known::unknown("the list", "it is damaged"));
+                Check { began: Instant::from_secs(second), workloads: Ok([(DNS.to_owned(), runs)].into()) };
+            let unsaved = trial.record_check(check, Known::unknown("the list", "it is damaged"));
             (trial.passed, unsaved)
         };
         assert_eq!(finds(1, false), (false, None));
@@ -413,7 +410,7 @@ mod tests {
         let at = Instant::from_secs(50);
         machine.0.track_start(at, K3sStart { release: None, restarted_by_muster_at: Some(at) }, true);
         let health = machine.finds(49, Ok(&[]));
-        assert!(health.unhealthy.is_some() && health.in_turn);
+        assert!(health.unhealthy.is_some() && health.is_trial_after_turn);
         machine.is_healthy(51, &[]);
         assert_eq!(machine.finds(55, Ok(&[])), MachineHealth::default());
     }

@@ -62,7 +62,7 @@ pub(super) fn wait_for_third_server(seen: &Observed) -> Option<Cow<'static, str>
     let members = seen.own_members();
     let lacks_third_server =
         members.len() < 3 && seen.heal.restart.wanted_servers > 2 && seen.datastore() == Datastore::Etcd;
-    let lacking_since = seen.heal.since.wrong_count;
+    let lacking_since = seen.heal.since.wrong_server_count;
     if !lacks_third_server || seen.age(lacking_since) >= PROMOTION_TIMEOUT {
         return None;
     }
@@ -120,7 +120,7 @@ pub fn wait_for_agent_slot(seen: View<'_>, role: Role) -> Option<Cow<'static, st
 }
 
 /// The advice for a machine that Muster does not reboot in a cluster of this size.
-pub fn too_few_servers(role: Role, servers: usize) -> Option<&'static str> {
+pub fn advise_manual_reboot(role: Role, servers: usize) -> Option<&'static str> {
     (role == Role::Server && restart_stops_api(servers))
         .then_some("reboot it yourself: with fewer than three servers, the API is down meanwhile")
 }

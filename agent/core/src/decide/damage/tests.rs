@@ -68,7 +68,7 @@ fn an_unreadable_etcd_is_reported_keeps_the_other_files_and_vouches_for_no_log()
     heal_of(&mut seen).own.log = Some(LogEnd { term: 2, index: 9 });
     seen.k3s.damage.unread = Known::<()>::unknown("db", "I/O error").into_result().err();
     assert!(repairs(&decide(&seen, &ours)) && intact_log_end(&seen).is_some());
-    seen.k3s.damage.is_log_in_doubt = true;
+    seen.k3s.damage.is_log_unverified = true;
     let plan = decide(&seen, &ours);
     assert!(!repairs(&plan) && !moves_data(&plan) && intact_log_end(&seen).is_none());
     assert!(plan.why.iter().any(|why| why.detail == "cannot read db: I/O error"), "{plan:?}");
@@ -201,14 +201,14 @@ fn a_useless_server_keeps_its_data_until_it_is_removed_and_then_leaves_its_place
 #[test]
 fn a_stop_by_hand_and_a_loading_etcd_excuse_a_server() {
     let (mut seen, _) = unhealthy(3, &settings(&[]));
-    seen.watch.loaded_at = Some(seen.now);
-    assert!(is_excused(&seen));
+    seen.watch.etcd_load_progressed_at = Some(seen.now);
+    assert!(is_downtime_excused(&seen));
 
     seen.now += HANG_TIMEOUT;
-    assert!(!is_excused(&seen));
+    assert!(!is_downtime_excused(&seen));
 
     seen.k3s.stopped_by_hand = true;
-    assert!(is_excused(&seen));
+    assert!(is_downtime_excused(&seen));
 }
 
 #[test]
@@ -273,10 +273,10 @@ fn k3s_stays_stopped_while_pods_end_and_a_survivor_is_named() {
         |seen: &Observed| decide(seen, &ours).acts.iter().any(|act| matches!(act, Act::Start { .. }));
     assert!(starts(&seen));
 
-    seen.k3s.damage.is_ending_pods = true;
+    seen.k3s.damage.is_stopping_pods = true;
     assert!(!starts(&seen));
 
-    seen.k3s.damage.is_ending_pods = false;
+    seen.k3s.damage.is_stopping_pods = false;
     seen.k3s.damage.recent_repairs = MAX_REPAIRS_PER_HOUR;
     seen.k3s.damage.repair_failure = Some("process 7".into());
     let plan = decide(&with_damage(seen, false), &ours);

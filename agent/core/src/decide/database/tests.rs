@@ -23,8 +23,8 @@ fn database(keys: Keys, founder: Option<u8>) -> Known<DatabaseSeen> {
         release: "PostgreSQL 15.8".to_owned(),
         revision: 0,
         raised_revision: 0,
-        encrypts: None,
-        restored: false,
+        encrypts_secrets: None,
+        was_restored: false,
     })
 }
 
@@ -406,7 +406,8 @@ fn a_server_without_a_node_is_no_second_cluster_where_all_read_the_same_nodes() 
         let found = judged.iter().any(|one| one.verdict == crate::decide::heal::Verdict::Stranger);
         assert_eq!(found, strange, "{judged:?}");
         let strangers =
-            crate::decide::heal::strangers(&members, &seen.peers.peers, &born.cluster_id, 0).count();
+            crate::decide::heal::list_unlisted_voters(&members, &seen.peers.peers, &born.cluster_id, 0)
+                .count();
         assert_eq!(strangers > 0, strange);
     }
 }
@@ -438,7 +439,7 @@ fn k3s_begins_anew_with_a_database_that_was_put_back() {
     let ours = settings(&[]);
     let restored = |restored| {
         let mut seen = database(Keys::Saved, None).yes().cloned().unwrap();
-        seen.restored = restored;
+        seen.was_restored = restored;
         Known::Yes(seen)
     };
     let mut seen = member(&ours, true);
@@ -473,7 +474,7 @@ fn what_a_database_server_does_to_k3s_is_said() {
         };
         let mut seen = alone(&ours);
         seen.database = with(Keys::None);
-        assert_eq!(find_start_blocker(&seen) == Some(Blocker::Free), founds, "{fault:?}");
+        assert_eq!(find_start_blocker(&seen) == Some(Blocker::NoFounder), founds, "{fault:?}");
         // An existing cluster keeps running.
         let mut seen = member(&ours, true);
         seen.database = with(Keys::Saved);

@@ -53,7 +53,7 @@ pub(super) fn find_other_restorer(seen: &Observed) -> Option<Why> {
 
 /// Why a restorer waits after a start of Muster: it knows no peers yet, so it would miss a server that has returned.
 pub(super) fn listen_first(seen: &Observed) -> Option<Why> {
-    let is_early = seen.record.restores_alone() && seen.age(seen.watch.started) < LISTEN_PERIOD;
+    let is_early = seen.record.restores_alone() && seen.age(seen.watch.muster_started_at) < LISTEN_PERIOD;
     is_early
         .then(|| Why::new(Rule::ViewSettling, "listening for other machines first", "continues by itself"))
 }

@@ -50,22 +50,22 @@ struct AnnulPeer {
 
 impl Objectors {
     pub fn is_nobody(&self) -> bool {
-        self.has_no_holder() && self.silent.is_empty() && self.agents.is_empty()
+        self.has_no_live_data_holder() && self.silent.is_empty() && self.agents.is_empty()
     }
 
     /// Whether neither this machine nor a live server has data of the cluster in use. Other agents do not count.
-    pub fn has_no_holder(&self) -> bool {
+    pub fn has_no_live_data_holder(&self) -> bool {
         !self.own && self.live.is_empty()
     }
 
     /// The command to run if the disks of all silent machines are gone; `None` while a live machine holds the
     /// data.
-    pub fn command(&self, destroyed: &BTreeSet<String>) -> Option<String> {
+    pub fn format_annul_command(&self, destroyed: &BTreeSet<String>) -> Option<String> {
         let names: BTreeSet<&str> = self.silent.iter().chain(destroyed).map(String::as_str).collect();
         let names: Vec<&str> = names.into_iter().collect();
         let named =
             if names.is_empty() { String::new() } else { format!(" --destroyed {}", names.join(",")) };
-        self.has_no_holder().then(|| format!("muster founding annul{named}"))
+        self.has_no_live_data_holder().then(|| format!("muster founding annul{named}"))
     }
 }
 
@@ -162,7 +162,11 @@ fn is_replaced(gone: &AnnulPeer, me: &NodeFacts, others: &[AnnulPeer]) -> bool {
 
 /// The founder of this era's cluster, according to the certificate or this machine's own vote.
 fn founder(record: &Record) -> Option<&NodeId> {
-    record.certificate.as_deref().or(record.register.voted()).map(|certificate| &certificate.founder)
+    record
+        .certificate
+        .as_deref()
+        .or(record.register.voted_certificate())
+        .map(|certificate| &certificate.founder)
 }
 
 /// Machines that are in the ledger but not in gossip. Their state is unknown.
@@ -231,7 +235,7 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
     if let Some(request) = seen.annul_request.as_ref().filter(|request| request.era == record.era) {
         let objectors = find_objectors(seen, &list_peers(seen, record.era), &request.destroyed);
         if !objectors.is_nobody() {
-            let next = if !objectors.has_no_holder() {
+            let next = if !objectors.has_no_live_data_holder() {
                 "nothing was changed: the cluster keeps running"
             } else if objectors.silent.is_empty() {
                 "nothing was changed: the agents must leave first; the command says how"
@@ -284,7 +288,7 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
     let detail =
         format!("{by} annulled era {}, and this machine does not follow: {objectors}", annulment.era);
     // The cluster is in use, and no live machine is in a later era. So only stale claims carry the annulment.
-    if !objectors.has_no_holder() && seen.live().all(|claim| claim.era <= annulment.era) {
+    if !objectors.has_no_live_data_holder() && seen.live().all(|claim| claim.era <= annulment.era) {
         return None;
     }
     // Of two clusters with the same CA, one takes precedence: this machine's (`Ours`) or the other (`Theirs`).
@@ -315,7 +319,7 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
     } else if has_later_cluster(seen, annulment.era) && seen.k3s.serves() {
         "nothing is changed here, and there are two clusters now. Keep one: docs/recovery.md#two-clusters"
             .to_owned()
-    } else if !objectors.has_no_holder() || !objectors.agents.is_empty() {
+    } else if !objectors.has_no_live_data_holder() || !objectors.agents.is_empty() {
         "nothing is changed here, and the cluster keeps running. Compare muster founding show on both \
          machines"
             .to_owned()
@@ -401,7 +405,7 @@ fn find_objectors_to_announced(seen: &Observed, settings: &Settings, era: u64) -
     objectors.silent.retain(|name| !has_later_cluster && is_non_founder_with_data(name));
     // An operator who restores a cluster declares its servers lost, and agents have no data. Only a live
     // server objects.
-    if seen.is_restored(era) {
+    if seen.is_being_restored(era) {
         let server =
             |name: &String| seen.heard().any(|claim| claim.name == *name && claim.role == Role::Server);
         objectors.silent.clear();
@@ -472,7 +476,7 @@ pub(in crate::decide) fn drop_unsafe_annul_advice(seen: &Observed, plan: &mut Pl
     if objectors.is_nobody() {
         return;
     }
-    let next = match objectors.command(&BTreeSet::new()) {
+    let next = match objectors.format_annul_command(&BTreeSet::new()) {
         Some(command) => format!(
             "no other cluster is created meanwhile: {objectors}. Start them. Only if their disks are \
              destroyed: {command}"
@@ -490,7 +494,7 @@ pub(in crate::decide) fn follow(seen: &Observed, settings: &Settings, annulment:
     next.open_next_era(annulment.clone());
     if let Some(choice) = restore::choose_backup_after(seen, settings, annulment.era) {
         next.restores = Some(choice.backup);
-        next.deliberate_restore = choice.is_by_person.then_some(next.era);
+        next.deliberate_restore = choice.is_by_operator.then_some(next.era);
     }
     if annulment.by == seen.node.id && annulment.restore == Some(RestoreKind::Alone) {
         next.lone_restore = seen.permission.open_request.clone().map(Box::new);
@@ -504,13 +508,16 @@ pub(in crate::decide) fn follow(seen: &Observed, settings: &Settings, annulment:
 }
 
 /// An annulled cluster that still runs blocks a new one. A machine that has not voted since returns to it.
-pub(in crate::decide) fn annulled_but_live(seen: &Observed, settings: &Settings) -> Option<Plan> {
+pub(in crate::decide) fn plan_for_live_annulled_cluster(
+    seen: &Observed,
+    settings: &Settings,
+) -> Option<Plan> {
     let record = &seen.record;
     let annulment = record.annulment.as_ref().filter(|_| record.certificate.is_none())?;
     // An agent does not block a restore, because it moves to the restored cluster. This machine may have followed the
     // annulment without learning of the backup, so it looks for several signs of a restore.
     let survives_restore = |agent: &Claim| {
-        seen.is_restored(annulment.era)
+        seen.is_being_restored(annulment.era)
             || restore::find_backup_to_restore(seen, settings).is_some()
             || has_restored_cluster(seen, agent)
     };

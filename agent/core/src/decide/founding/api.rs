@@ -36,12 +36,12 @@ pub(in crate::decide) fn find_blocker(seen: &Observed, settings: &Settings) -> O
     })?;
     let detail = format!("cannot tell whether a cluster answers at {address}: {}", unread.cause);
     let are_all_founders_known = !settings.listed_founders.is_empty() || settings.founders == 1;
-    let missing = founders::missing(seen, settings);
+    let missing = founders::list_missing_founders(seen, settings);
     let next = match missing.as_slice() {
         [] if are_all_founders_known => return None,
         [] => format!(
             "asked again. If these machines have no cluster yet, {}",
-            founders::advice(seen, settings)
+            founders::advise_founder_list(seen, settings)
         ),
         missing => format!(
             "asked again. Muster needs no answer once all machines that founders lists are up. Not up yet: \

@@ -15,8 +15,8 @@ use crate::database::Keys;
 use crate::decide::facts::{Neighbours, SourceSeen};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Plan, WAITING_TICK, waits};
-use crate::decide::ready::{lacks_binary, lacks_host};
-use crate::decide::rules::{Check, RuleResult, run_until_plan};
+use crate::decide::ready::{explain_missing_binary, explain_unprepared_host};
+use crate::decide::rules::{MachineRule, RuleResult, run_until_plan};
 use crate::gossip::{MAX_GOSSIP_MEMBERS, WantedRole};
 use crate::ledger::Data;
 use crate::types::{Known, Phase, Rule, Why};
@@ -27,7 +27,7 @@ const MAX_NAMED_PEERS: usize = 4;
 const BOOT_PERIOD: Duration = Duration::from_secs(120);
 
 /// The first match wins. Faults that need a person come before those that end by themselves.
-const FENCES: &[Check] = &[
+const FENCES: &[MachineRule] = &[
     another_machine_restores,
     each_machine_could_found,
     group_has_a_cluster,
@@ -51,7 +51,7 @@ const FENCES: &[Check] = &[
 ];
 
 /// Fewer fences apply if an operator has ordered this machine to restore a backup alone, without votes.
-const FENCES_OF_LONE_RESTORE: &[Check] = &[
+const FENCES_OF_LONE_RESTORE: &[MachineRule] = &[
     another_machine_restores,
     is_to_be_an_agent,
     api_may_have_a_cluster,
@@ -143,7 +143,7 @@ fn explain_missing_list(seen: &Observed, settings: &Settings) -> Option<Why> {
         "cannot tell whether this group has a cluster, because the cloud has not listed its machines. {}",
         sources.next()?.state()
     );
-    if seen.age(seen.watch.started) < BOOT_PERIOD {
+    if seen.age(seen.watch.muster_started_at) < BOOT_PERIOD {
         return Some(Why::new(Rule::PreparingHost, detail, "Muster retries"));
     }
     let next = "Muster retries. Check the permissions: docs/discovery.md#least-privilege. Only if the group has no \
@@ -165,7 +165,7 @@ fn explain_silence(seen: &Observed, settings: &Settings, addresses: &BTreeSet<Ip
          on TCP port 6443: {}",
         silent[..silent.len().min(MAX_NAMED_PEERS)].join(", ")
     );
-    if seen.age(seen.watch.started) < BOOT_PERIOD {
+    if seen.age(seen.watch.muster_started_at) < BOOT_PERIOD {
         return Some(Why::new(
             Rule::PreparingHost,
             detail,
@@ -219,10 +219,12 @@ fn no_peer_answers(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
 }
 
 fn parameters_differ(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    let local_parameters = &seen.shared.values;
+    let local_parameters = &seen.shared_parameters.values;
     let live = seen.peers.peers.values().filter(|peer| peer.live);
     let differing: Vec<String> = live
-        .filter(|peer| peer.claim.wants != WantedRole::Agent && peer.claim.parameters != seen.shared.hash)
+        .filter(|peer| {
+            peer.claim.wants != WantedRole::Agent && peer.claim.parameters != seen.shared_parameters.hash
+        })
         .take(MAX_NAMED_PEERS)
         .map(|peer| {
             match peer.parameters.as_ref().and_then(|theirs| local_parameters.first_difference(theirs)) {
@@ -268,7 +270,7 @@ fn is_never_to_found(seen: &Observed, settings: &Settings) -> Option<RuleResult>
 }
 
 fn is_not_a_listed_founder(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
-    wait_in_phase(Phase::Seeking, founders::not_listed(seen, settings)?)
+    wait_in_phase(Phase::Seeking, founders::explain_not_listed(seen, settings)?)
 }
 
 fn lost_its_certificate(seen: &Observed, _: &Settings) -> Option<RuleResult> {
@@ -310,7 +312,7 @@ fn vxlan_would_be_public(seen: &Observed, settings: &Settings) -> Option<RuleRes
 }
 
 fn host_is_not_ready(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    wait_in_phase(Phase::Preparing, lacks_host(seen)?)
+    wait_in_phase(Phase::Preparing, explain_unprepared_host(seen)?)
 }
 
 fn no_server_may_run_here(seen: &Observed, _: &Settings) -> Option<RuleResult> {
@@ -318,7 +320,7 @@ fn no_server_may_run_here(seen: &Observed, _: &Settings) -> Option<RuleResult> {
 }
 
 fn k3s_binary_is_missing(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    wait_in_phase(Phase::Preparing, lacks_binary(seen)?)
+    wait_in_phase(Phase::Preparing, explain_missing_binary(seen)?)
 }
 
 fn disk_is_unreadable(seen: &Observed, _: &Settings) -> Option<RuleResult> {

@@ -13,12 +13,12 @@ use crate::types::{NodeId, Rule, Why};
 const ADVISED_FOUNDERS: usize = 3;
 
 /// Why this machine has no vote, if the configuration lists others as founders.
-pub(in crate::decide) fn not_listed(seen: &Observed, settings: &Settings) -> Option<Why> {
+pub(in crate::decide) fn explain_not_listed(seen: &Observed, settings: &Settings) -> Option<Why> {
     let own_ip = seen.node.address;
     if settings.gives_vote(own_ip) {
         return None;
     }
-    let missing = missing(seen, settings);
+    let missing = list_missing_founders(seen, settings);
     let others = match missing.as_slice() {
         [] => "the listed machines are up, and create the cluster".to_owned(),
         missing => format!("waiting for {}", join_addresses(missing)),
@@ -33,7 +33,7 @@ pub(in crate::decide) fn not_listed(seen: &Observed, settings: &Settings) -> Opt
 }
 
 /// The listed founders that are not up, or are not eligible to vote now.
-pub(in crate::decide) fn missing(seen: &Observed, settings: &Settings) -> Vec<IpAddr> {
+pub(in crate::decide) fn list_missing_founders(seen: &Observed, settings: &Settings) -> Vec<IpAddr> {
     let live = seen.live().filter(|claim| claim.eligible);
     let up: BTreeSet<IpAddr> =
         live.map(|claim| claim.address).chain([seen.node.address]).map(|ip| ip.to_canonical()).collect();
@@ -45,8 +45,8 @@ pub(in crate::decide) fn missing(seen: &Observed, settings: &Settings) -> Vec<Ip
 /// parameters do not count, because the current list may give them no vote.
 pub(in crate::decide) fn counted_voters(seen: &Observed, settings: &Settings) -> BTreeSet<NodeId> {
     let record = &seen.record;
-    let is_count_valid =
-        settings.listed_founders.is_empty() || record.heard_under.as_ref() == Some(&seen.shared.hash);
+    let is_count_valid = settings.listed_founders.is_empty()
+        || record.heard_under.as_ref() == Some(&seen.shared_parameters.hash);
     if is_count_valid { record.heard.clone() } else { BTreeSet::new() }
 }
 
@@ -56,7 +56,7 @@ pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, why: &mut
     let has_too_few = why.rule == Rule::WaitingForFounders;
     let has_too_many = why.rule == Rule::TooManyFounders;
     if has_too_few && has_founder_list {
-        let missing = missing(seen, settings);
+        let missing = list_missing_founders(seen, settings);
         if !missing.is_empty() {
             why.detail = format!("{}; not up yet: {}", why.detail, join_addresses(&missing)).into();
         }
@@ -66,18 +66,18 @@ pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, why: &mut
                         --yes"
             .into();
     } else if has_too_many {
-        why.next = advice(seen, settings).into();
+        why.next = advise_founder_list(seen, settings).into();
     } else if has_too_few && let Some(parked) = seen.live().find(|claim| claim.why == Rule::TooManyFounders) {
         // A machine that has seen too many voters stops taking part, so the others see only too few.
         let (name, founders) = (&parked.name, settings.founders);
         let cause = format!("{name} heard of more machines than founders = {founders} is safe for");
         why.detail = format!("{}; {cause}", why.detail).into();
-        why.next = advice(seen, settings).into();
+        why.next = advise_founder_list(seen, settings).into();
     }
 }
 
 /// The advice if there are more machines than the number in `founders` is safe for.
-pub(in crate::decide) fn advice(seen: &Observed, settings: &Settings) -> String {
+pub(in crate::decide) fn advise_founder_list(seen: &Observed, settings: &Settings) -> String {
     let line = suggest_founders_line(seen, settings);
     format!(
         "name the machines that create the cluster. Write this line on every machine, and run systemctl \

@@ -125,7 +125,7 @@ pub(super) fn build_annulment(seen: &Observed, settings: &Settings) -> Option<An
 /// The backup with which an era begins. An operator's choice ranks above Muster's.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Choice {
-    pub(super) is_by_person: bool,
+    pub(super) is_by_operator: bool,
     pub(super) backup: String,
 }
 
@@ -133,19 +133,19 @@ pub(super) struct Choice {
 pub(super) fn choose_backup_after(seen: &Observed, settings: &Settings, era: u64) -> Option<Choice> {
     let request = seen.permission.open_request.as_ref().filter(|request| request.era > era);
     if let Some(backup) = request.and_then(|request| request.restores.clone()) {
-        return Some(Choice { is_by_person: true, backup });
+        return Some(Choice { is_by_operator: true, backup });
     }
 
     let read_choice = |claim: &Claim| {
         Some(Choice {
-            is_by_person: claim.permission.opened || claim.permission.deliberate,
+            is_by_operator: claim.permission.opened || claim.permission.deliberate,
             backup: claim.restores.clone()?,
         })
     };
     let peers_choice = seen.live().filter(|claim| claim.era > era).filter_map(read_choice).max();
     peers_choice.or_else(|| {
         let backup = find_automatic_backup(seen, settings)?.to_owned();
-        (loss::find_lost_era(seen) == Some(era)).then_some(Choice { is_by_person: false, backup })
+        (loss::find_lost_era(seen) == Some(era)).then_some(Choice { is_by_operator: false, backup })
     })
 }
 
@@ -257,7 +257,7 @@ pub(super) fn progress(seen: &Observed, settings: &Settings) -> Option<Why> {
         ResetSeen::Succeeded => None,
         ResetSeen::Failed(cause, _) | ResetSeen::Unknown(cause) => {
             let mut detail = format!("backup {backup} could not be restored here: {cause}");
-            if seen.heal.restore.damaged.contains(backup)
+            if seen.heal.restore.damaged_backups.contains(backup)
                 && let Some((_, other)) = loss::find_newest_backup(seen)
             {
                 detail.push_str(&format!("; the newest other backup is {other}"));

@@ -41,7 +41,7 @@ pub fn judge(
         let detail =
             format!("{} approved {}", counted(inputs.votes_needed, "machine"), certificate.founder_name);
         let step = Move::Store(Arc::clone(certificate));
-        return Judgement::go(
+        return Judgement::with_move(
             Phase::Electing,
             step,
             Rule::CertificateChosen,
@@ -91,14 +91,17 @@ fn take_part(
     // A machine that the settings do not list as a founder (`unlisted`) counts only if it has voted all the same.
     let has_voted =
         |other: &PeerNode| other.register.iter().any(|register| has_compatible_vote(register, own, inputs));
-    let not_counted: BTreeSet<&NodeId> =
-        others.iter().filter(|other| other.unlisted && !has_voted(other)).map(|other| &other.id).collect();
+    let not_counted: BTreeSet<&NodeId> = others
+        .iter()
+        .filter(|other| other.is_not_in_founders && !has_voted(other))
+        .map(|other| &other.id)
+        .collect();
     let is_new_voter = |id: &&NodeId| !own.seen_voters.contains(*id) && !not_counted.contains(*id);
     let new_voters: BTreeSet<NodeId> = possible_voters.filter(is_new_voter).cloned().collect();
     if !new_voters.is_empty() {
         let voter_count = new_voters.len() + own.seen_voters.len();
         let detail = format!("{} can choose who creates the cluster", counted(voter_count, "machine"));
-        return Judgement::go(
+        return Judgement::with_move(
             Phase::Seeking,
             Move::RecordVoters(new_voters),
             Rule::VotersHeard,
@@ -142,7 +145,7 @@ fn is_compatible(certificate: &Certificate, own: &LocalNode, inputs: &ElectionIn
 }
 
 fn has_compatible_vote(register: &Register, own: &LocalNode, inputs: &ElectionInputs) -> bool {
-    register.voted().is_some_and(|certificate| is_compatible(certificate, own, inputs))
+    register.voted_certificate().is_some_and(|certificate| is_compatible(certificate, own, inputs))
 }
 
 /// The acceptor's part: answers the highest visible proposal, including this node's own.
@@ -167,7 +170,7 @@ fn vote(
     }
     if own.register.promised.as_ref() != Some(ballot) {
         let detail = format!("{proposer} asks for a turn to create the cluster (attempt {})", ballot.counter);
-        return Some(Judgement::go(
+        return Some(Judgement::with_move(
             Phase::Electing,
             Move::Promise(ballot.clone()),
             Rule::Promising,
@@ -194,13 +197,19 @@ fn vote(
     }
     let address = certificate.founder_address;
     let unproven = |detail, next| {
-        Some(Judgement::go(Phase::Electing, Move::Check(address), Rule::FounderUnproven, detail, next))
+        Some(Judgement::with_move(
+            Phase::Electing,
+            Move::FetchCa(address),
+            Rule::FounderUnproven,
+            detail,
+            next,
+        ))
     };
     match ca_probe.served_ca(address) {
         Known::Yes(served) if served == certificate.ca_hash => {
             let accepted = Accepted { ballot: ballot.clone(), certificate: Arc::clone(certificate) };
             let detail = format!("{} at {address} serves the proposed CA", certificate.founder_name);
-            Some(Judgement::go(
+            Some(Judgement::with_move(
                 Phase::Electing,
                 Move::Accept(accepted),
                 Rule::Voting,
@@ -254,7 +263,7 @@ fn give_way_to_restorer(own: &LocalNode, voters: &[&PeerNode], inputs: &Election
     match &own.proposal {
         None => Some(Judgement::wait(Phase::Electing, Rule::FoundingElsewhere, detail, next)),
         Some(Proposal { certificate: None, .. }) => {
-            Some(Judgement::go(Phase::Electing, Move::Withdraw, Rule::Overtaken, detail, next))
+            Some(Judgement::with_move(Phase::Electing, Move::Withdraw, Rule::Overtaken, detail, next))
         }
         Some(_) => None,
     }
@@ -279,7 +288,7 @@ fn advance_own_ballot(
     if overtaken {
         let detail = format!("another machine has asked for a turn after attempt {}", ballot.counter);
         let next = "the other machine goes first";
-        return Judgement::go(Phase::Electing, Move::Withdraw, Rule::Overtaken, detail, next);
+        return Judgement::with_move(Phase::Electing, Move::Withdraw, Rule::Overtaken, detail, next);
     }
     if proposal.certificate.is_some() {
         let voted = count_votes(registers, ballot);
@@ -408,7 +417,7 @@ fn nominate(own: &LocalNode, voters: &[&PeerNode], registers: &Registers) -> Jud
     };
     let ballot = Ballot { counter, node: own.id.clone() };
     let detail = format!("this machine is the first of {} (attempt {})", voters.len() + 1, ballot.counter);
-    Judgement::go(
+    Judgement::with_move(
         Phase::Electing,
         Move::Nominate(ballot),
         Rule::Nominating,
@@ -437,7 +446,7 @@ fn choose_proposal(
         let detail =
             format!("machines have approved the cluster of {}, and it answers", certificate.founder_name);
         let step = Move::Propose(Arc::clone(certificate));
-        return Judgement::go(
+        return Judgement::with_move(
             Phase::Electing,
             step,
             Rule::CarryingOn,
@@ -449,8 +458,14 @@ fn choose_proposal(
         adoptable.iter().find(|certificate| ca_probe.served_ca(certificate.founder_address).is_unknown());
     if let Some(certificate) = unprobed {
         let detail = format!("machines have approved the cluster of {}", certificate.founder_name);
-        let step = Move::Check(certificate.founder_address);
-        return Judgement::go(Phase::Electing, step, Rule::CarryingOn, detail, "its address is asked first");
+        let step = Move::FetchCa(certificate.founder_address);
+        return Judgement::with_move(
+            Phase::Electing,
+            step,
+            Rule::CarryingOn,
+            detail,
+            "its address is asked first",
+        );
     }
     if !may_propose_own {
         let Some(first) = adoptable.first() else {
@@ -462,7 +477,7 @@ fn choose_proposal(
             );
         };
         let (detail, next) = explain_silent_founder(own, first);
-        let moves = adoptable.iter().map(|certificate| Move::Check(certificate.founder_address)).collect();
+        let moves = adoptable.iter().map(|certificate| Move::FetchCa(certificate.founder_address)).collect();
         return Judgement {
             moves,
             ..Judgement::wait(Phase::Electing, Rule::VotedFounderSilent, detail, next)
@@ -489,7 +504,7 @@ fn propose_own_cluster(own: &LocalNode, voters: &[&PeerNode], inputs: &ElectionI
     match &own.provisional_ca {
         Known::Yes(ca_hash) => {
             let certificate = Certificate {
-                cluster_id: inputs.fresh_cluster.clone(),
+                cluster_id: inputs.fresh_cluster_id.clone(),
                 era: own.era,
                 ca_hash: ca_hash.clone(),
                 founder: own.id.clone(),
@@ -499,7 +514,7 @@ fn propose_own_cluster(own: &LocalNode, voters: &[&PeerNode], inputs: &ElectionI
                 parameters_hash: inputs.parameters.clone(),
             };
             let detail = format!("the provisional cluster is up with CA {}", ca_hash.short());
-            Judgement::go(
+            Judgement::with_move(
                 Phase::Founding,
                 Move::Propose(Arc::new(certificate)),
                 Rule::Proposing,
@@ -513,7 +528,7 @@ fn propose_own_cluster(own: &LocalNode, voters: &[&PeerNode], inputs: &ElectionI
                 counted(inputs.votes_needed, "machine")
             );
             let step = Move::StartProvisional;
-            Judgement::go(
+            Judgement::with_move(
                 Phase::Founding,
                 step,
                 Rule::StartingProvisional,
@@ -521,7 +536,7 @@ fn propose_own_cluster(own: &LocalNode, voters: &[&PeerNode], inputs: &ElectionI
                 "k3s starts with cluster-init; nobody joins it yet",
             )
         }
-        Known::Unknown(unread) => Judgement::go(
+        Known::Unknown(unread) => Judgement::with_move(
             Phase::Founding,
             Move::StartProvisional,
             Rule::ProvisionalStarting,

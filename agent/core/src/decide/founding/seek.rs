@@ -12,7 +12,8 @@ use super::{
 use crate::config::Settings;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{
-    Act, FAST_TICK, K3sWanted, MOVED_ASIDE, Plan, WAITING_TICK, commits, discards, store_certificate, waits,
+    Act, FAST_TICK, K3sWanted, MOVED_ASIDE, Plan, WAITING_TICK, commits, plan_discard_data,
+    store_certificate, waits,
 };
 use crate::decide::{database, loss};
 use crate::founding::{Permission, PermissionClaim, Proposal};
@@ -106,7 +107,7 @@ fn run_election(seen: &Observed, settings: &Settings) -> Plan {
     let mut plan = waits(judgement.phase, placeholder, WAITING_TICK);
     plan.why = judgement.why;
     plan.why.iter_mut().for_each(|why| founders::explain(seen, settings, why));
-    if let Some(report) = trust::unconfirmed(seen, settings) {
+    if let Some(report) = trust::explain_unconfirmed(seen, settings) {
         // A peer reports a certificate that too few confirm. If that cluster exists, its machines vote no more, so
         // the report is the real cause of a lack of voters, and comes first.
         let lacks_voters = plan.why.first().is_some_and(|why| why.has_any_rule(&LACKS_VOTERS));
@@ -116,7 +117,7 @@ fn run_election(seen: &Observed, settings: &Settings) -> Plan {
     for step in judgement.moves {
         let mut next = Record::clone(record);
         match step {
-            Move::Check(address) => {
+            Move::FetchCa(address) => {
                 plan.acts.push(Act::Check { address });
                 plan.wake = FAST_TICK;
                 continue;
@@ -132,7 +133,7 @@ fn run_election(seen: &Observed, settings: &Settings) -> Plan {
                     plan.why.insert(0, why);
                     continue;
                 }
-                if let Some(waits) = database::before_founding(seen) {
+                if let Some(waits) = database::acquire_founding_right(seen) {
                     return waits;
                 }
                 let restores = restore::find_backup_to_restore(seen, settings);
@@ -150,7 +151,7 @@ fn run_election(seen: &Observed, settings: &Settings) -> Plan {
                 // parameters whose hash is in `heard_under`.
                 next.heard = own.seen_voters.iter().cloned().chain(new_voters).collect();
                 let has_founder_list = !settings.listed_founders.is_empty();
-                next.heard_under = has_founder_list.then(|| seen.shared.hash.clone());
+                next.heard_under = has_founder_list.then(|| seen.shared_parameters.hash.clone());
             }
             Move::Promise(ballot) => next.register.promised = Some(ballot),
             Move::Accept(accepted) => {
@@ -192,7 +193,7 @@ fn discard_unstartable_cluster(seen: &Observed) -> Option<Plan> {
     let cannot_start = seen.k3s.faults.iter().any(lacks_keys) && seen.heal.own.wal.yes().is_some();
     let reason = "its new cluster cannot start, and no machine has approved it";
     (is_unproposed && cannot_start && record.discarded < MAX_DISCARDS)
-        .then(|| discards(record, Rule::Discarding, reason.to_owned(), MOVED_ASIDE))
+        .then(|| plan_discard_data(record, Rule::Discarding, reason.to_owned(), MOVED_ASIDE))
 }
 
 /// Discards the empty cluster that k3s creates after losing the restored data, so that this machine restores
@@ -206,7 +207,7 @@ fn discard_emptied_cluster(seen: &Observed) -> Option<Plan> {
 
     let withdrawn = Record { proposal: None, ..Record::clone(record) };
     (is_another_cluster && record.discarded < MAX_DISCARDS)
-        .then(|| discards(&withdrawn, Rule::Discarding, reason.to_owned(), MOVED_ASIDE))
+        .then(|| plan_discard_data(&withdrawn, Rule::Discarding, reason.to_owned(), MOVED_ASIDE))
 }
 
 fn describe_own_node(seen: &Observed, settings: &Settings) -> LocalNode {
@@ -308,7 +309,7 @@ fn describe_peer(peer: &crate::gossip::Peer, settings: &Settings) -> PeerNode {
         name: claim.name.clone(),
         live: peer.live,
         eligible: claim.eligible && !claim.permission.closed && votes,
-        unlisted: !votes,
+        is_not_in_founders: !votes,
         is_over_voter_limit: peer.live && claim.why == Rule::TooManyFounders,
         era: claim.era,
         parameters: claim.parameters.clone(),
@@ -325,7 +326,7 @@ fn collect_inputs(seen: &Observed, settings: &Settings) -> ElectionInputs {
     ElectionInputs {
         votes_needed: if seen.record.restores_alone() { 1 } else { settings.founders },
         servers: settings.servers,
-        parameters: seen.shared.hash.clone(),
+        parameters: seen.shared_parameters.hash.clone(),
         fitness: seen.node.fitness,
         zone: seen.zone(settings).to_owned(),
         settled_for: seen.age(seen.watch.peers_stable_since),
@@ -336,7 +337,7 @@ fn collect_inputs(seen: &Observed, settings: &Settings) -> ElectionInputs {
         permission: permission(seen, settings),
         is_voter_limit_lifted: is_restore && restore::has_exclusive_marker(seen, settings),
         restorer: if is_restore { restore::find_sealed_restorer(seen) } else { None },
-        fresh_cluster: seen.fresh_cluster_id.clone(),
+        fresh_cluster_id: seen.fresh_cluster_id.clone(),
     }
 }
 

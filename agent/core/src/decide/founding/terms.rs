@@ -41,7 +41,7 @@ pub struct PeerNode {
     pub eligible: bool,
     /// Whether it has no vote, because the setting `founders` lists only other machines. It does not count towards
     /// the voter limit, even if it made a promise before that list was set.
-    pub unlisted: bool,
+    pub is_not_in_founders: bool,
     /// Whether it is live, and has stopped voting because it saw the voter limit exceeded. It still counts as a voter.
     pub is_over_voter_limit: bool,
     pub era: u64,
@@ -83,7 +83,7 @@ pub struct ElectionInputs {
     /// The machine that has restored the backup and made its marker final. No other one can create the cluster.
     pub restorer: Option<NodeId>,
     /// Random bits for the id of a cluster that this node may propose.
-    pub fresh_cluster: ClusterId,
+    pub fresh_cluster_id: ClusterId,
 }
 
 /// Recent results of fetching `/cacerts` from founders.
@@ -109,14 +109,14 @@ pub enum Move {
     /// Give up this node's ballot: a higher one was promised elsewhere.
     Withdraw,
     /// Fetch the CA served at a founder's address.
-    Check(IpAddr),
+    FetchCa(IpAddr),
     StartProvisional,
 }
 
 impl Move {
     /// Whether the move changes the ledger, and so must be synced before it is published.
     pub fn is_durable(&self) -> bool {
-        !matches!(self, Move::Check(_) | Move::StartProvisional)
+        !matches!(self, Move::FetchCa(_) | Move::StartProvisional)
     }
 }
 
@@ -139,7 +139,13 @@ impl Judgement {
         Self { moves: Vec::new(), phase, why: vec![Why::new(rule, detail, next)] }
     }
 
-    pub(super) fn go(phase: Phase, step: Move, rule: Rule, detail: String, next: &'static str) -> Self {
+    pub(super) fn with_move(
+        phase: Phase,
+        step: Move,
+        rule: Rule,
+        detail: String,
+        next: &'static str,
+    ) -> Self {
         Self { moves: vec![step], ..Self::wait(phase, rule, detail, next) }
     }
 }

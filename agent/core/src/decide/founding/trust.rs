@@ -50,7 +50,7 @@ pub(in crate::decide) fn judge_reported_certificate(seen: &Observed, settings: &
     // No peer relies on this machine if it has promised nothing. The same holds while it restores a backup alone,
     // because it does not publish its promises then.
     if record.register == Register::default() || record.restores_alone() {
-        if seen.age(seen.watch.started) < LISTEN_PERIOD {
+        if seen.age(seen.watch.muster_started_at) < LISTEN_PERIOD {
             let cause = format!(
                 "this machine listens for {} s, in case others know of another cluster",
                 LISTEN_PERIOD.as_secs()
@@ -62,7 +62,7 @@ pub(in crate::decide) fn judge_reported_certificate(seen: &Observed, settings: &
     }
     // A machine that has promised needs proof: either a quorum of the vote (`settings.founders` machines) confirms
     // the certificate, or the founder that this machine voted for does.
-    let confirmations = confirmations(seen, settings, certificate);
+    let confirmations = count_confirmations(seen, settings, certificate);
     let has_enough_confirmations =
         confirmations + usize::from(owes_last_vote(seen, certificate)) >= settings.founders;
     let is_confirmed = has_enough_confirmations && has_witness(seen, certificate);
@@ -73,7 +73,7 @@ pub(in crate::decide) fn judge_reported_certificate(seen: &Observed, settings: &
     if is_vote_in_progress(seen, certificate) {
         return None;
     }
-    Some(waits(Phase::Seeking, unconfirmed(seen, settings)?, WAITING_TICK))
+    Some(waits(Phase::Seeking, explain_unconfirmed(seen, settings)?, WAITING_TICK))
 }
 
 /// The peers that report a chosen certificate of this era.
@@ -89,11 +89,11 @@ fn explain_unproven(reporter: &Claim, certificate: &Certificate, cause: &str, ne
 }
 
 /// Why a machine that has promised does not accept the reported certificate; `None` without a report.
-pub(super) fn unconfirmed(seen: &Observed, settings: &Settings) -> Option<Why> {
+pub(super) fn explain_unconfirmed(seen: &Observed, settings: &Settings) -> Option<Why> {
     let reporter = reporters(seen).next()?;
     let certificate = reporter.certificate.as_ref()?;
     let cause = if has_witness(seen, certificate) {
-        let confirmations = confirmations(seen, settings, certificate);
+        let confirmations = count_confirmations(seen, settings, certificate);
         format!("only {confirmations} of {} machines confirm it", settings.founders)
     } else {
         format!("no other machine confirms it, and {} is not known to have taken part", reporter.name)
@@ -114,7 +114,7 @@ fn has_witness(seen: &Observed, certificate: &Certificate) -> bool {
 ///
 /// An election has a limited number of voters. The voters in this machine's ledger (`record.heard`) take some of the
 /// places. Strangers may fill only the rest, because a forger can invent any number of them.
-fn confirmations(seen: &Observed, settings: &Settings, certificate: &Certificate) -> usize {
+fn count_confirmations(seen: &Observed, settings: &Settings, certificate: &Certificate) -> usize {
     let reports_as_chosen = |claim: &Claim| claim.certificate.as_deref() == Some(certificate);
     let voters = seen.heard().filter(|claim| !reports_as_chosen(claim) && claim.era == certificate.era);
     let registers = voters.filter_map(|claim| Some((&claim.owner, claim.register.as_ref()?)));
@@ -148,7 +148,7 @@ fn owes_last_vote(seen: &Observed, certificate: &Certificate) -> bool {
         proposal.certificate.as_deref() == Some(certificate)
             && record.register.promised.as_ref() == Some(&proposal.ballot)
     };
-    let voted = record.register.voted() == Some(certificate);
+    let voted = record.register.voted_certificate() == Some(certificate);
     // Only the owner of a ballot proposes under it.
     let peer_proposals = seen
         .heard()
@@ -159,7 +159,7 @@ fn owes_last_vote(seen: &Observed, certificate: &Certificate) -> bool {
 /// Whether this machine voted for the certificate, and its founder reports it as chosen. That report is enough,
 /// because a founder that lies misleads only its own voters.
 fn is_confirmed_by_own_candidate(seen: &Observed, certificate: &Certificate) -> bool {
-    let voted = seen.record.register.voted() == Some(certificate);
+    let voted = seen.record.register.voted_certificate() == Some(certificate);
     let founder = seen.peers.peers.get(&certificate.founder);
     voted && founder.is_some_and(|peer| peer.claim.certificate.as_deref() == Some(certificate))
 }
@@ -171,7 +171,7 @@ fn is_vote_in_progress(seen: &Observed, certificate: &Certificate) -> bool {
     let others = others.filter_map(|claim| Some((claim.register.as_ref()?, claim.proposal.as_ref())));
     others.chain([own]).any(|(register, proposal)| {
         let proposed = proposal.and_then(|proposal| proposal.certificate.as_deref());
-        register.voted() == Some(certificate) || proposed == Some(certificate)
+        register.voted_certificate() == Some(certificate) || proposed == Some(certificate)
     })
 }
 
@@ -187,7 +187,7 @@ pub(in crate::decide) fn accepts_annulment(
     // A new machine knows no cluster and no other voter, so it has nothing to check the annulment against.
     let is_new = record.certificate.is_none() && record.heard.len() < 2;
     // An operator is restoring the cluster, and this machine has no data that contradicts it.
-    let follows_restore = seen.has_no_cluster_data() && seen.is_restored(annulment.era);
+    let follows_restore = seen.has_no_cluster_data() && seen.is_being_restored(annulment.era);
     let peers_in_later_era = || seen.heard().filter(|claim| claim.era > annulment.era);
     is_new
         || follows_restore

@@ -22,7 +22,7 @@ fn serving_agent(ours: &Settings) -> Observed {
     seen.k3s.agent_unit = Known::Yes(UnitSeen::Active);
     seen.k3s.agent_data = Known::Yes(());
     seen.k3s.ready = Known::Yes(true);
-    seen.discovery.group.awaits_arrival = true;
+    seen.discovery.group.is_held_by_launch_hook = true;
     seen
 }
 
@@ -108,7 +108,7 @@ fn a_silent_metadata_service_delays_only_a_newcomer_and_not_for_long() {
     let ours = settings(&[]);
     let phase_after = |mut seen: Observed, time: Duration| {
         seen.discovery.group.awaits_metadata = true;
-        seen.now = seen.watch.started + time;
+        seen.now = seen.watch.muster_started_at + time;
         decide(&seen, &ours).phase
     };
 
@@ -139,7 +139,7 @@ fn a_hook_lifts_the_deadline_of_a_notice_but_not_of_a_shutdown() {
     seen.discovery.group.notice_period = Some(Duration::from_secs(120));
     assert_eq!(read_time_left(&seen), Some(110));
 
-    seen.discovery.group.hook_holds = true;
+    seen.discovery.group.is_held_by_termination_hook = true;
     assert_eq!(read_time_left(&seen), None);
 
     heal_of(&mut seen).requests.leave = Some(LeaveRequest::unattended("powered off"));
@@ -269,7 +269,7 @@ fn silent_neighbours_delay_a_founding_and_stop_it_if_they_could_be_a_quorum() {
     let ours = settings(&[]);
     let find_wait = |silent: &[u8], seconds: u64, is_opened: bool| {
         let mut seen = alone(&ours);
-        seen.now = seen.watch.started + Duration::from_secs(seconds);
+        seen.now = seen.watch.muster_started_at + Duration::from_secs(seconds);
         for number in [2, 3] {
             let mut peer = claim(number, &ours);
             peer.permission.opened = is_opened;
@@ -296,7 +296,7 @@ fn a_check_without_a_result_is_no_pass_and_the_machine_says_why() {
     let mut new = old.clone();
     new.k3s.token = Some(crate::types::Secret::new("0123456789abcdef".into()));
     let mut seen = new_agent(&new, &old);
-    seen.discovery.group.awaits_arrival = false;
+    seen.discovery.group.is_held_by_launch_hook = false;
     seen.discovery.group.settings_check = CheckResult::Unknown("no answer within 3000 ms".into());
 
     assert_eq!(ask(&seen, &new), Answers { needs_time: true, ..Answers::default() });
@@ -344,10 +344,10 @@ fn a_worker_waits_for_a_throttled_cloud_to_name_its_group_but_not_without_end() 
     view(&mut seen).peers.get_mut(&id(2)).unwrap().claim_mut().group = Some(identify_group("servers"));
     seen.discovery.group.failure = Some(GroupFailure::Request("Throttling".into()));
 
-    seen.now = seen.watch.started + Duration::from_secs(200);
+    seen.now = seen.watch.muster_started_at + Duration::from_secs(200);
     assert_eq!(ask(&seen, &worker), Answers { needs_time: true, ..Answers::default() });
 
-    seen.now = seen.watch.started + Duration::from_secs(300);
+    seen.now = seen.watch.muster_started_at + Duration::from_secs(300);
     assert!(ask(&seen, &worker).has_arrived);
 }
 
@@ -357,7 +357,7 @@ fn a_group_creates_no_cluster_before_its_cloud_has_listed_the_machines() {
     ours.discovery.clouds = vec![crate::config::testing::cloud()];
     let find_wait = |is_in_group: bool, found: Option<usize>, seconds: u64| {
         let mut seen = alone(&ours);
-        seen.now = seen.watch.started + Duration::from_secs(seconds);
+        seen.now = seen.watch.muster_started_at + Duration::from_secs(seconds);
         for number in [2, 3] {
             hears(&mut seen, claim(number, &ours), &ours);
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::decide::heal::{Held, Remedy};
+use crate::decide::heal::{Remedy, VolumeState};
 use crate::decide::testing::stand_in::StandIn;
 use crate::decide::tests::{alone, settings};
 use crate::founding::testing::{ballot, certificate, id};
@@ -247,13 +247,13 @@ fn a_newcomers_name_is_freed_only_where_its_old_self_is_gone() {
             server,
             deleting,
             addresses: vec![[10, 0, 0, at].into()],
-            held: Held::default(),
+            volume_state: VolumeState::default(),
         })
     };
     let with_volume = |owner: Option<u8>| {
         node(silent(), 3, false, false).map(|node| NodeSeen {
             identity: owner.map(|owner| id(owner).as_str().to_owned()),
-            held: Held { volumes: true, ..Held::default() },
+            volume_state: VolumeState { has_volumes: true, ..VolumeState::default() },
             ..node
         })
     };

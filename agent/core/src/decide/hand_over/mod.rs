@@ -59,12 +59,14 @@ pub(super) fn is_short_of_time(seen: &Observed) -> bool {
 
 /// Whether the time for a hand-over is up. A held server waits even for a late successor, until its time runs out.
 fn is_overdue(seen: &Observed, settings: &Settings) -> bool {
-    is_short_of_time(seen) || (!seen.heal.since.departure.is_held && is_successor_late(seen, settings))
+    is_short_of_time(seen)
+        || (!seen.heal.since.departure.is_held_by_hook && is_successor_late(seen, settings))
 }
 
 fn is_successor_late(seen: &Observed, settings: &Settings) -> bool {
     // Allow for two promotions, because the first spare may fail.
-    seen.age(seen.heal.since.departure.began_at) >= (settings.healing.drain + settings.healing.patience) * 2
+    seen.age(seen.heal.since.departure.began_at)
+        >= (settings.healing.drain + settings.healing.promotion_timeout) * 2
 }
 
 /// Whether this server or another one powers off, or has a termination notice from its cloud.
@@ -104,7 +106,7 @@ fn find_failed_successor(seen: &Observed) -> Option<&Claim> {
 }
 
 /// Whether another live machine could become a server, and so keep the cluster running.
-pub(super) fn has_survivor(seen: &Observed) -> bool {
+pub(super) fn has_other_possible_server(seen: &Observed) -> bool {
     seen.live_members().any(|claim| claim.may_become_server())
 }
 
@@ -158,9 +160,10 @@ pub(super) fn waits_for_successor(case: &Case<'_>) -> Option<RuleResult> {
 fn report_failed_successor(case: &Case<'_>, reason: &str) -> Option<Why> {
     let Case { seen, settings, .. } = *case;
     let timer = &seen.heal.since.departure;
-    let is_hopeless = find_successor(seen).is_none() && seen.age(timer.began_at) >= settings.healing.patience;
+    let is_hopeless =
+        find_successor(seen).is_none() && seen.age(timer.began_at) >= settings.healing.promotion_timeout;
     let has_failed = is_hopeless || is_successor_late(seen, settings);
-    if !timer.is_held || !has_failed {
+    if !timer.is_held_by_hook || !has_failed {
         return None;
     }
 
@@ -193,12 +196,13 @@ fn expects_successor(case: &Case<'_>) -> bool {
     // The scaling group may replace a failed successor with a new machine, and a held server can wait for that.
     let had_unfit_successor = timer.unfit_successor_seen_at.is_some_and(|at| seen.age(at) < RELAUNCH_TIMEOUT);
     let may_be_relaunched = had_unfit_successor || find_failed_successor(seen).is_some();
-    if timer.is_held && is_unattended(seen) && may_be_relaunched {
+    if timer.is_held_by_hook && is_unattended(seen) && may_be_relaunched {
         return true;
     }
 
     // Only a server without a deadline has the time to wait for a new machine to boot.
-    let patience = if timer.deadline.is_some() { SUCCESSOR_GRACE } else { settings.healing.patience };
+    let patience =
+        if timer.deadline.is_some() { SUCCESSOR_GRACE } else { settings.healing.promotion_timeout };
     is_successor_in_sight || (is_unattended(seen) && seen.age(timer.began_at) < patience)
 }
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::{describe_time_left, has_survivor, is_short_of_time, is_unattended};
+use super::{describe_time_left, has_other_possible_server, is_short_of_time, is_unattended};
 use crate::decide::features;
 use crate::decide::heal::Remedy;
 use crate::decide::observed::Observed;
@@ -48,13 +48,14 @@ fn may_cluster_outlive_this_machine(seen: &Observed) -> bool {
         let was_just_heard = is_live || seen.age(seen.silent_since(claim)) < SILENCE_LIMIT;
         claim.role == Role::Server && !claim.is_departing() && was_just_heard
     };
-    let has_yet_to_hear_peers = seen.age(seen.watch.started) < FIRST_CONTACT && seen.live().next().is_none();
+    let has_yet_to_hear_peers =
+        seen.age(seen.watch.muster_started_at) < FIRST_CONTACT && seen.live().next().is_none();
 
-    has_yet_to_hear_peers || has_survivor(seen) || seen.claims().any(may_stay)
+    has_yet_to_hear_peers || has_other_possible_server(seen) || seen.claims().any(may_stay)
 }
 
 /// Why a machine that is being terminated does not leave the cluster yet.
-pub(in crate::decide) fn find_hold(seen: &Observed) -> Option<Why> {
+pub(in crate::decide) fn find_reason_to_wait(seen: &Observed) -> Option<Why> {
     if !can_wait(seen) {
         return None;
     }
@@ -114,7 +115,7 @@ pub(in crate::decide) fn drain_while_waiting(seen: &Observed, plan: &mut Plan) {
     let time_left = seen.heal.since.departure.time_left(seen.now);
     let is_late = can_wait(seen) && time_left.is_some_and(|left| left <= DRAIN_RESERVE);
     let has_blocked_pods = can_wait(seen) && find_blocked_pods(seen).is_some();
-    let must_drain_early = is_server_with_deadline && has_survivor(seen);
+    let must_drain_early = is_server_with_deadline && has_other_possible_server(seen);
     if must_drain_early || is_late || has_blocked_pods {
         let why =
             Why::new(Rule::Leaving, format!("this machine leaves: {}", leave.reason), "its pods move away");

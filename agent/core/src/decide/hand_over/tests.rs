@@ -164,7 +164,7 @@ fn a_budget_holds_a_server_for_as_long_as_its_hook_does() {
 #[test]
 fn a_budget_holds_a_server_until_its_notice_runs_out() {
     let mut cluster = Cluster::under_hook().with_successor().with_protected_pod();
-    cluster.seen.discovery.group.hook_holds = false;
+    cluster.seen.discovery.group.is_held_by_termination_hook = false;
     cluster.seen.discovery.group.notice_period = Some(Duration::from_secs(120));
 
     assert_eq!(cluster.plan_after(60), [drain()]);
@@ -271,8 +271,8 @@ fn an_agent_under_a_hook_waits_for_an_api_that_does_not_answer() {
     cluster.seen.k3s.ready = Known::unknown("the Node", "no answer");
 
     cluster.plan_after(300);
-    assert!(pods::find_hold(&cluster.seen).is_some());
+    assert!(pods::find_reason_to_wait(&cluster.seen).is_some());
 
     cluster.plan_after(300);
-    assert!(pods::find_hold(&cluster.seen).is_none());
+    assert!(pods::find_reason_to_wait(&cluster.seen).is_none());
 }

@@ -38,12 +38,13 @@ impl DepartureTimer {
         // Keep the earliest deadline, because every tick counts the time limit from now.
         self.deadline = announced_deadline.map(|at| self.deadline.map_or(at, |earlier| earlier.min(at)));
         // A notice sets no deadline only while a hook delays the termination.
-        self.is_held = requests.notice.is_some() && self.deadline.is_none();
+        self.is_held_by_hook = requests.notice.is_some() && self.deadline.is_none();
         self.is_powering_off = is_powering_off(requests);
     }
 
     pub(super) fn time_left(&self, now: Instant) -> Option<Duration> {
-        let end_of_hook = if self.is_held { self.began_at.map(|began| began + HOOK_PERIOD) } else { None };
+        let end_of_hook =
+            if self.is_held_by_hook { self.began_at.map(|began| began + HOOK_PERIOD) } else { None };
 
         self.deadline.or(end_of_hook).map(|at| at - now)
     }
@@ -60,7 +61,7 @@ fn find_time_limit(seen: &Observed, requests: &Requests) -> Option<Duration> {
     let group = &seen.discovery.group;
     let shutdown_limit = is_powering_off(requests).then(|| group.shutdown_period.unwrap_or(POWER_OFF_PERIOD));
 
-    let is_notice_counting_down = requests.notice.is_some() && !group.hook_holds;
+    let is_notice_counting_down = requests.notice.is_some() && !group.is_held_by_termination_hook;
     let rest_of_notice_period = group.notice_period.map(|period| period.saturating_sub(NOTICE_LATENCY));
     let notice_limit = is_notice_counting_down.then(|| rest_of_notice_period.unwrap_or(POWER_OFF_PERIOD));
 

@@ -14,7 +14,7 @@ use super::succession::order_successor;
 use super::verdict::{JudgedServer, SPLIT_DELAY, Verdict};
 use super::{NodeSeen, Order, volumes};
 use crate::config::HealingMode;
-use crate::decide::admission::{operation_of_remedy, waits};
+use crate::decide::admission::{find_admission_hold, operation_of_remedy};
 use crate::decide::hand_over::is_unattended;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, WAITING_TICK};
@@ -58,12 +58,12 @@ pub(in crate::decide) fn plan_healing(case: &Case<'_>, plan: &mut Plan) {
     if is_idle || !seen.heal.holds_healer_lease(seen.now) {
         return;
     }
-    if let Some(why) = take_over::holds_members(seen) {
+    if let Some(why) = take_over::explain_membership_freeze(seen) {
         return plan.why.push(why);
     }
     let (Known::Yes(members), Known::Yes(nodes)) = (&seen.k3s.members, &seen.heal.nodes) else { return };
     plan.why.extend(nodes.iter().filter_map(|node| report_node_of_old_name(seen, node)));
-    let Some(judged) = &seen.heal.judged else { return };
+    let Some(judged) = &seen.heal.server_verdicts else { return };
     let advice = choose(&Healer { seen, settings, certificate, members, judged });
     // Append the cluster's faults, because the plan's first reason must be about this node.
     plan.why.extend(advice.why);
@@ -138,7 +138,9 @@ fn apply_admission(healer: &Healer<'_>, mut advice: Advice) -> Advice {
         | Remedy::MarkSilent { .. }
         | Remedy::Readmit { .. } => return advice,
     };
-    let Some(next) = waits(healer.seen, operation_of_remedy(healer.seen, remedy)) else { return advice };
+    let Some(next) = find_admission_hold(healer.seen, operation_of_remedy(healer.seen, remedy)) else {
+        return advice;
+    };
     advice.why.push(Why::new(rule, why.detail.clone(), next).about(remedy.subject().0));
     Advice { remedy: None, ..advice }
 }
@@ -197,7 +199,7 @@ fn list_removals<'a>(healer: &Healer<'a>) -> impl Iterator<Item = &'a NodeSeen> 
 /// A working server whose Node is being deleted, so that k3s may remove its member at any moment. Removing
 /// `lost_server` as well could leave a single copy of the data. So `lost_server` stays, unless it can never return.
 fn find_blocking_removal<'a>(healer: &Healer<'a>, lost_server: &JudgedServer) -> Option<&'a str> {
-    if lost_server.evidence.terminated.is_some() {
+    if lost_server.evidence.termination_source.is_some() {
         return None;
     }
     let counts_as_copy =
@@ -219,7 +221,7 @@ fn report_stuck_removal(healer: &Healer<'_>) -> Option<Advice> {
     let detail = format!("the Node {name} is being deleted, and k3s has not removed its member");
     let next = format!("look for the finalizer that blocks it: kubectl get node {name} -o yaml");
 
-    let is_vacant = healer.voters() < healer.wanted_servers();
+    let is_vacant = healer.voter_count() < healer.wanted_servers();
     let mut advice = if is_vacant { fill_vacancy(healer) } else { Advice::default() };
     advice.why.push(Why::new(Rule::Removing, detail, next));
     Some(advice)
@@ -282,7 +284,7 @@ fn follow_up_orders(healer: &Healer<'_>) -> Option<Advice> {
         // is promoted meanwhile. A learner is never overdue, because etcd removes a slow learner itself.
         let is_dead = healer.judged.iter().any(|server| server.name == node.name && is_lost(healer, server));
         let is_learner = is_member && !votes(&node.name);
-        let is_overdue = waited >= healer.settings.healing.patience && !is_learner;
+        let is_overdue = waited >= healer.settings.healing.promotion_timeout && !is_learner;
         if is_dead || is_overdue {
             let what = if is_dead {
                 "is dead"
@@ -332,7 +334,7 @@ fn remove_lost_server(healer: &Healer<'_>) -> Option<Advice> {
         let has_spare = !healer.spares().is_empty();
         // Removing a dead member gains nothing by itself, and its machine may return. So it needs a surplus or a
         // replacement. Any joining server counts, because etcd admits it only once all dead members are removed.
-        let replaceable = healer.voters() > healer.wanted_servers()
+        let replaceable = healer.voter_count() > healer.wanted_servers()
             || wants_to_rejoin
             || (has_spare && !healer.seen.condition.are_orders_ignored)
             || !healer.joining_servers(|peer| peer.live).is_empty();

@@ -82,7 +82,7 @@ pub struct Evidence {
     /// Its membership in etcd. `None` if the cluster uses an external database.
     pub etcd: Option<Membership>,
     /// The source that reported its machine as terminated.
-    pub terminated: Option<String>,
+    pub termination_source: Option<String>,
     /// Set if a live machine has replaced it, or if it claims to be no longer a server. The text says which.
     pub replaced: Option<String>,
 }

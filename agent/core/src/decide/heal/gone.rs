@@ -43,7 +43,7 @@ pub fn instances_to_look_up(seen: &Observed) -> BTreeSet<Instance> {
 
         let nodes = heal.listed_nodes().filter(|node| node.is_kubelet_silent()).chain(heal.silent_nodes());
         wanted.extend(nodes.chain(heal.overdue_agents()).filter_map(|node| node.instance.clone()));
-        wanted.extend(seen.condition.missed_instances.iter().cloned());
+        wanted.extend(seen.condition.instances_to_look_up.iter().cloned());
 
         // The healer announces gone machines in `departed`. A machine that only polls, and does not gossip, may
         // still count as live here at that time, so the lists above can miss it.
@@ -71,7 +71,7 @@ pub fn instances_to_look_up(seen: &Observed) -> BTreeSet<Instance> {
 
 /// Whether this peer counts as gone if it turns out to have no Node. An unreachable peer that was still joining
 /// does not, unless it is terminated: it may never have had a Node, and only be rebooting.
-pub fn is_missed(heal: &HealSeen, peer: &Peer) -> bool {
+pub fn counts_as_gone_without_node(heal: &HealSeen, peer: &Peer) -> bool {
     let claim = &peer.claim;
     let had_joined = claim.role == Role::Agent && matches!(claim.phase, Phase::Serving | Phase::Degraded);
     let is_terminated =
@@ -121,13 +121,13 @@ pub(super) fn delete_node(seen: &Observed, silence_limit: Option<Duration>) -> O
 /// The cause for deleting a Node that is marked as destroyed. Kubernetes must first have been told to free its
 /// volumes (`freed`, the out-of-service taint), because the taint frees them minutes sooner than a deletion.
 fn find_confirmed_destruction(seen: &Observed, node: &NodeSeen) -> Option<String> {
-    if !node.held.destroyed || !node.held.freed {
+    if !node.volume_state.is_declared_destroyed || !node.volume_state.is_freed {
         return None;
     }
 
     let has_waited = seen.age(seen.heal.since.freed.get(&node.uid).copied()) >= VOLUME_RELEASE_TIMEOUT;
     match GoneProof::from_cloud(&seen.heal, node) {
-        Some(proof) => (has_waited || !node.held.volumes).then(|| proof.to_string()),
+        Some(proof) => (has_waited || !node.volume_state.has_volumes).then(|| proof.to_string()),
         None => has_waited.then(|| "it was declared destroyed".to_owned()),
     }
 }
@@ -137,8 +137,9 @@ fn find_confirmed_destruction(seen: &Observed, node: &NodeSeen) -> Option<String
 fn find_recovery_declaration(seen: &Observed, node: &NodeSeen) -> Option<String> {
     let destroyed = &seen.record.last_given_up()?.destroyed;
     let is_declared_destroyed = destroyed.iter().any(|id| node.identity.as_deref() == Some(id.as_str()));
-    let has_returned = seen.heard().any(|claim| claim.name == node.name && seen.is_current(claim));
-    (is_declared_destroyed && node.server && !node.held.volumes && !has_returned)
+    let has_returned =
+        seen.heard().any(|claim| claim.name == node.name && seen.knows_current_recovery(claim));
+    (is_declared_destroyed && node.server && !node.volume_state.has_volumes && !has_returned)
         .then(|| "a recovery declared it destroyed".to_owned())
 }
 
@@ -146,7 +147,7 @@ fn find_recovery_declaration(seen: &Observed, node: &NodeSeen) -> Option<String>
 /// deleted like an agent's, because that machine could return only as an agent.
 fn find_long_silence(seen: &Observed, node: &NodeSeen, limit: Duration) -> Option<String> {
     let silence = seen.age(*seen.heal.since.abandoned.get(&node.uid)?);
-    if node.held.volumes || silence < limit {
+    if node.volume_state.has_volumes || silence < limit {
         return None;
     }
 
@@ -162,19 +163,26 @@ fn find_long_silence(seen: &Observed, node: &NodeSeen, limit: Duration) -> Optio
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::decide::heal::Held;
+    use crate::decide::heal::VolumeState;
     use crate::decide::heal::tests::node;
     use crate::decide::tests::{certified, etcd_voter, heal_of, settings};
     use crate::types::{InstanceStatus, Known, NodeReady};
 
-    const FREED: Held = Held { volumes: false, destroyed: true, freed: true };
+    const FREED: VolumeState =
+        VolumeState { has_volumes: false, is_declared_destroyed: true, is_freed: true };
     const MINUTE: Option<Duration> = Some(Duration::from_secs(60));
 
     /// Agent 7 has been in this state for so many seconds.
-    fn with_silent_node(held: Held, fate: InstanceStatus, seconds: u64) -> Observed {
+    fn with_silent_node(held: VolumeState, fate: InstanceStatus, seconds: u64) -> Observed {
         let instance = Instance::new("aws", "i-7");
         let ready = Known::Yes(NodeReady::Unheard("NodeStatusUnknown".into()));
-        let node = NodeSeen { ready, held, server: false, instance: Some(instance.clone()), ..node(7) };
+        let node = NodeSeen {
+            ready,
+            volume_state: held,
+            server: false,
+            instance: Some(instance.clone()),
+            ..node(7)
+        };
 
         let (mut seen, _) = certified(&settings(&[]));
         seen.k3s.members = Known::Yes(vec![etcd_voter(1)]);
@@ -193,15 +201,15 @@ mod tests {
     fn the_node_of_a_destroyed_machine_goes_after_its_volumes() {
         let is_deleted =
             |held, fate, seconds| delete_node(&with_silent_node(held, fate, seconds), None).is_some();
-        let attached = Held { volumes: true, ..FREED };
+        let attached = VolumeState { has_volumes: true, ..FREED };
 
         assert!(is_deleted(FREED, InstanceStatus::Terminated, 0));
         assert!(!is_deleted(attached, InstanceStatus::Terminated, 59));
         assert!(is_deleted(attached, InstanceStatus::Terminated, 60));
         assert!(is_deleted(FREED, InstanceStatus::Exists, 60), "a person declared it destroyed");
-        assert!(!is_deleted(Held::default(), InstanceStatus::Terminated, 60), "it has no taint yet");
+        assert!(!is_deleted(VolumeState::default(), InstanceStatus::Terminated, 60), "it has no taint yet");
         assert!(
-            !is_deleted(Held { destroyed: false, ..FREED }, InstanceStatus::Exists, 60),
+            !is_deleted(VolumeState { is_declared_destroyed: false, ..FREED }, InstanceStatus::Exists, 60),
             "the taint is not Muster's"
         );
     }
@@ -209,12 +217,12 @@ mod tests {
     #[test]
     fn a_ready_agent_is_marked_only_if_its_cloud_its_kubelet_and_its_muster_agree() {
         let is_marked = |fate, name: &str, overdue: &str| {
-            let mut seen = with_silent_node(Held::default(), fate, 0);
+            let mut seen = with_silent_node(VolumeState::default(), fate, 0);
             let heal = heal_of(&mut seen);
             let silent = heal.node("node7").unwrap().clone();
             let ready = NodeSeen { ready: Known::Yes(NodeReady::Ready), name: name.into(), ..silent };
             heal.nodes = Known::Yes(vec![ready]);
-            heal.overdue.insert(overdue.to_owned());
+            heal.overdue_nodes.insert(overdue.to_owned());
             mark_silent(&seen).is_some()
         };
 
@@ -232,15 +240,16 @@ mod tests {
             heal_of(&mut seen).instances = Default::default();
             seen
         };
-        let silent = without_cloud(Held::default(), 60);
+        let silent = without_cloud(VolumeState::default(), 60);
         assert!(delete_node(&silent, MINUTE).is_some());
         assert!(delete_node(&silent, None).is_none());
-        assert!(delete_node(&without_cloud(Held::default(), 59), MINUTE).is_none());
+        assert!(delete_node(&without_cloud(VolumeState::default(), 59), MINUTE).is_none());
         assert!(
-            delete_node(&with_silent_node(Held::default(), InstanceStatus::Exists, 60), MINUTE).is_none()
+            delete_node(&with_silent_node(VolumeState::default(), InstanceStatus::Exists, 60), MINUTE)
+                .is_none()
         );
 
-        let with_volume = Held { volumes: true, ..Held::default() };
+        let with_volume = VolumeState { has_volumes: true, ..VolumeState::default() };
         assert!(delete_node(&without_cloud(with_volume, 60), MINUTE).is_none());
     }
 

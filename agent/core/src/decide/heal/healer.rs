@@ -48,7 +48,7 @@ impl Healer<'_> {
         }
     }
 
-    pub(in crate::decide) fn voters(&self) -> usize {
+    pub(in crate::decide) fn voter_count(&self) -> usize {
         voters(self.members).count()
     }
 
@@ -89,7 +89,7 @@ impl Healer<'_> {
         // A Node that is already ordered to become a server, or to reboot, is not available.
         let has_order = |name: &str| self.node(name).is_some_and(|node| node.order.is_some());
         let is_up_to_date_spare = |claim: &Claim| {
-            claim.is_spare() && crate::decide::shared_settings::is_current(self.seen.view(), claim)
+            claim.is_spare() && crate::decide::shared_settings::has_current_revision(self.seen.view(), claim)
         };
         let mut spares: Vec<&Claim> =
             self.live().filter(|claim| is_up_to_date_spare(claim) && !has_order(&claim.name)).collect();
@@ -117,7 +117,7 @@ impl Healer<'_> {
 
     /// Future servers that etcd does not list yet and that have not timed out.
     pub(in crate::decide) fn joining_servers(&self, is_present: impl Fn(&Peer) -> bool) -> Vec<&Claim> {
-        let is_late = |name: &str| self.joining_for(name) >= self.settings.healing.patience;
+        let is_late = |name: &str| self.joining_for(name) >= self.settings.healing.promotion_timeout;
         list_joining_servers(self.seen, self.certificate, self.members, is_present)
             .filter(|claim| claim.phase != Phase::Parked && !is_late(&claim.name))
             .collect()
@@ -131,7 +131,12 @@ impl Healer<'_> {
 
 /// Whether a future server that etcd does not list still counts as joining. If it is unreachable (`silent`), it may
 /// be rebooting, so it gets a member's grace period, unless it had finished its join: then etcd has removed it.
-pub fn keeps_place(peer: &Peer, silent: &BTreeMap<NodeId, Instant>, now: Instant, grace: Duration) -> bool {
+pub fn still_counts_as_joining(
+    peer: &Peer,
+    silent: &BTreeMap<NodeId, Instant>,
+    now: Instant,
+    grace: Duration,
+) -> bool {
     let since = silent.get(&peer.claim.owner).copied().unwrap_or(now);
     let had_joined = peer.claim.votes() || peer.claim.phase == Phase::Degraded;
 

@@ -24,7 +24,7 @@ pub enum DrillTarget {
 
 impl DrillTarget {
     /// The longest duration: at most half of the grace period after which a silent server is replaced.
-    pub fn longest(self, grace: Duration) -> Duration {
+    pub fn max_duration(self, grace: Duration) -> Duration {
         match self {
             DrillTarget::K3s | DrillTarget::Quorum => MAX_K3S_OUTAGE.min(grace / 2),
             DrillTarget::Address => MAX_ADDRESS_OUTAGE,
@@ -48,11 +48,11 @@ impl DrillRequest {
     /// Returns `None` for a drill that is over, unreadable or implausibly long, so that k3s runs.
     pub fn read(text: &Known<String>, now: Instant, grace: Duration) -> Option<Self> {
         let drill: Self = serde_json::from_str(text.yes()?).ok()?;
-        let left = drill.left(now);
-        (!left.is_zero() && left <= drill.off.longest(grace)).then_some(drill)
+        let left = drill.time_left(now);
+        (!left.is_zero() && left <= drill.off.max_duration(grace)).then_some(drill)
     }
 
-    pub fn left(&self, now: Instant) -> Duration {
+    pub fn time_left(&self, now: Instant) -> Duration {
         Instant::from_millis(self.until_ms) - now
     }
 }
@@ -94,7 +94,7 @@ mod tests {
             (DrillTarget::K3s, 86_400, 150),
             (DrillTarget::Address, 5, 60),
         ] {
-            assert_eq!(off.longest(seconds(grace)), seconds(longest));
+            assert_eq!(off.max_duration(seconds(grace)), seconds(longest));
             let long = DrillRequest::begin(off, at(0), seconds(longest + 1));
             let text = Known::Yes(serde_json::to_string(&long).unwrap());
             assert_eq!(DrillRequest::read(&text, at(0), seconds(grace)), None, "{off:?} {grace}");

@@ -35,26 +35,28 @@ mod volumes;
 pub use census::Census;
 pub(super) use choose::plan_healing;
 pub(super) use gone::record_instance;
-pub use gone::{instances_to_look_up, is_missed};
+pub use gone::{counts_as_gone_without_node, instances_to_look_up};
 pub use healer::REMOVAL_TIMEOUT;
-pub(super) use healer::{keeps_place, list_joining_servers};
+pub(super) use healer::{list_joining_servers, still_counts_as_joining};
 pub use held_drain::HeldDrain;
 pub use hold::{DrillRequest, DrillTarget};
 pub(super) use nodeless::{NODELESS_OUTAGE_DELAY, restart_if_node_deleted};
 #[cfg(test)]
 pub(super) use own::tests;
 pub(super) use own::{
-    clean_up_gone_machines, is_one_server_too_many, mark_own_node, voters_changed, was_promoted,
+    clean_up_gone_machines, find_changed_voters, give_up_if_servers_full, mark_own_node, obey_promotion,
 };
 pub use proof::GoneProof;
 pub use quorum::VACANCY_DELAY;
-pub(super) use quorum_lost::{quorum_lost, servers_lost};
+pub(super) use quorum_lost::{quorum_lost, report_lost_servers};
 pub use remedy::{Advice, Loss, Remedy};
 pub use seen::{
-    HealSeen, Held, Holder, LeaveRequest, NodeSeen, Order, OwnSeen, Reach, ReleaseSeen, Requests,
-    RestartSeen, RestoreSeen,
+    HealSeen, LeaseHolder, LeaveRequest, NodeSeen, Order, OwnSeen, Reach, ReleaseSeen, Requests, RestartSeen,
+    RestoreSeen, VolumeState,
 };
 pub(super) use shape::is_spare_needed;
 pub(super) use split::split;
-pub use verdict::{Evidence, JudgedServer, Membership, OwnServer, SPLIT_DELAY, Verdict, judge, strangers};
+pub use verdict::{
+    Evidence, JudgedServer, Membership, OwnServer, SPLIT_DELAY, Verdict, judge, list_unlisted_voters,
+};
 pub use volumes::{list_servers_holding_volumes, list_terminated_names};

@@ -12,14 +12,14 @@ use crate::config::{HealingMode, Settings};
 use crate::decide::count_wanted_servers;
 use crate::decide::join::give_up;
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Act, STEADY_TICK, commits, discards, waits};
+use crate::decide::plan::{Act, STEADY_TICK, commits, plan_discard_data, waits};
 use crate::decide::rules::{Case, RuleResult};
 use crate::gossip::{Role, WantedRole};
 use crate::ledger::Data;
 use crate::types::{Datastore, Known, Phase, Rule, Why};
 
 /// Handles an agent that was ordered to become a server.
-pub(in crate::decide) fn was_promoted(case: &Case<'_>) -> Option<RuleResult> {
+pub(in crate::decide) fn obey_promotion(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, certificate, role } = *case;
     let is_spare = role == Role::Agent && settings.role != WantedRole::Agent;
     if !is_spare || seen.heal.own.order != Some(Order::Server) {
@@ -44,7 +44,7 @@ pub(in crate::decide) fn was_promoted(case: &Case<'_>) -> Option<RuleResult> {
 
 /// Makes a machine that is joining as a server join as an agent instead, if the cluster has enough servers before
 /// the machine has any server data. The first servers, which the birth certificate names, are exempt.
-pub(in crate::decide) fn is_one_server_too_many(case: &Case<'_>) -> Option<RuleResult> {
+pub(in crate::decide) fn give_up_if_servers_full(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, certificate, .. } = *case;
     let is_becoming_server = case.is_server() && seen.k3s.server_data.is_absent();
     if !is_becoming_server || certificate.first_servers.contains(&seen.node.id) {
@@ -57,14 +57,14 @@ pub(in crate::decide) fn is_one_server_too_many(case: &Case<'_>) -> Option<RuleR
         return None;
     }
     let reason = format!("there are {voters} of {wanted} servers without this one");
-    RuleResult::plan(discards(&seen.record, Rule::ServersFull, reason, "joins as an agent"))
+    RuleResult::plan(plan_discard_data(&seen.record, Rule::ServersFull, reason, "joins as an agent"))
 }
 
 /// Whether the server of this name is departing, or was when it became unreachable. In that case, too, its successor
 /// keeps the order to become a server. If the place counted as taken, the successor would give up and be promoted
 /// again, forever.
 fn frees_its_place(case: &Case<'_>, name: &str) -> bool {
-    let claims = case.seen.of_cluster(case.certificate).filter(|(claim, _)| claim.name == name);
+    let claims = case.seen.claims_in_cluster(case.certificate).filter(|(claim, _)| claim.name == name);
 
     // Names are reused, so `max` prefers the claim of a live machine to that of a silent one.
     claims
@@ -74,7 +74,7 @@ fn frees_its_place(case: &Case<'_>, name: &str) -> bool {
 }
 
 /// The voters to save in the ledger, if they changed. Without a quorum etcd cannot list them.
-pub(in crate::decide) fn voters_changed(seen: &Observed) -> Option<BTreeMap<String, IpAddr>> {
+pub(in crate::decide) fn find_changed_voters(seen: &Observed) -> Option<BTreeMap<String, IpAddr>> {
     let members = seen.k3s.members.yes()?;
     if !seen.k3s.votes() || Datastore::of(members) == Datastore::Database {
         return None;
@@ -111,7 +111,8 @@ pub(in crate::decide) fn clean_up_gone_machines(seen: &Observed, settings: &Sett
         return None;
     }
     let is_healing_on = settings.healing.mode != HealingMode::Off && !seen.is_paused();
-    let deletion = if is_healing_on { gone::delete_node(seen, settings.healing.forget_agents) } else { None };
+    let deletion =
+        if is_healing_on { gone::delete_node(seen, settings.healing.forget_agents_after) } else { None };
     // Marking a terminated agent's Node as unreachable lets its pods start elsewhere sooner.
     let marking = if is_healing_on { gone::mark_silent(seen) } else { None };
     let (why, remedy) = deletion.or_else(|| volumes::plan_volume_release(seen, is_healing_on)).or(marking)?;
@@ -123,7 +124,7 @@ pub(in crate::decide) fn clean_up_gone_machines(seen: &Observed, settings: &Sett
 pub(in crate::decide) fn mark_own_node(seen: &Observed) -> Option<Act> {
     // `nodeless` also runs while the Node exists but has lost that label.
     let has_lost_label = seen.age(seen.heal.since.nodeless) >= SETTLE_PERIOD;
-    let due = match &seen.heal.own.marked {
+    let due = match &seen.heal.own.node_identity {
         Known::Yes(id_on_node) => *id_on_node != seen.node.id || has_lost_label,
         Known::Absent => seen.k3s.serves(),
         Known::Unknown(_) => false,

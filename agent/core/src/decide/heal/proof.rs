@@ -48,7 +48,7 @@ impl GoneProof {
 
     /// The label with which an operator has declared the Node's machine destroyed, or the cloud's report.
     pub(super) fn of_node(seen: &HealSeen, node: &NodeSeen) -> Option<Self> {
-        if node.held.destroyed {
+        if node.volume_state.is_declared_destroyed {
             return Some(Self("its Node says that it is destroyed".to_owned()));
         }
         Self::from_cloud(seen, node)

@@ -23,7 +23,7 @@ pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
     }
     // Just after Muster's start, a server that it has not heard yet may well be running, so it counts as alive.
     let can_judge = |name: &String| {
-        seen.age(seen.watch.started) >= FIRST_CONTACT
+        seen.age(seen.watch.muster_started_at) >= FIRST_CONTACT
             || *name == seen.node.name
             || seen.live().any(|claim| claim.name == *name)
     };
@@ -97,7 +97,7 @@ fn format_silence(seen: &Observed, name: &str, address: IpAddr, since: Option<In
 fn report_no_server(seen: &Observed, certificate: &Certificate, wanted_servers: usize) -> Option<Why> {
     let since = |claim: &Claim| seen.silent_since(claim);
     let mut latest_by_name: BTreeMap<&str, &Claim> = BTreeMap::new();
-    for (claim, _) in seen.of_cluster(certificate).filter(|(claim, _)| claim.role == Role::Server) {
+    for (claim, _) in seen.claims_in_cluster(certificate).filter(|(claim, _)| claim.role == Role::Server) {
         let latest = latest_by_name.entry(&claim.name).or_insert(claim);
         if since(latest) < since(claim) {
             *latest = claim;
@@ -125,7 +125,7 @@ fn report_no_server(seen: &Observed, certificate: &Certificate, wanted_servers: 
 
 /// Reports a lost quorum on an agent, which learns of it from the servers. If no server is left, the report names
 /// the servers that the agent knew.
-pub(in crate::decide) fn servers_lost(
+pub(in crate::decide) fn report_lost_servers(
     seen: &Observed,
     certificate: &Certificate,
     wanted_servers: usize,
@@ -140,9 +140,9 @@ pub(in crate::decide) fn servers_lost(
     let reporter = &live().find(|claim| claim.why == Rule::QuorumLost)?.name;
     // Gossip keeps the old identity of a server that is back under the same name. That server is not missing.
     let missing: Vec<String> = seen
-        .of_cluster(certificate)
+        .claims_in_cluster(certificate)
         .filter(|(claim, is_live)| !is_live && claim.role == Role::Server)
-        .filter(|(claim, _)| !seen.could_vote(&claim.name))
+        .filter(|(claim, _)| !seen.has_live_voter_named(&claim.name))
         .map(|(claim, _)| describe_silent_server(seen, &claim.name, claim.address))
         .collect();
     let missing = if missing.is_empty() { "not known here".to_owned() } else { missing.join("; ") };

@@ -21,7 +21,7 @@ pub use crate::decide::change::facts::{ReleaseSeen, RestartSeen};
 pub use crate::decide::heal::evidence::Reach;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holder {
+pub struct LeaseHolder {
     /// The holder's identity, as written in the Lease.
     pub id: String,
     /// The time since boot until which this node may act as the holder; `None` if it is not the holder.
@@ -69,20 +69,20 @@ pub struct NodeSeen {
     pub server: bool,
     pub deleting: bool,
     pub addresses: Vec<IpAddr>,
-    pub held: Held,
+    pub volume_state: VolumeState,
     /// The encryption keys for Secrets that its server has.
     pub keys: Option<KeyState>,
 }
 
 /// The state of a machine's volumes. While the machine may still write to them, Kubernetes gives them to no other.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Held {
+pub struct VolumeState {
     /// Whether a volume is attached to it, or one of its pods may use one. NFS needs no attachment.
-    pub volumes: bool,
+    pub has_volumes: bool,
     /// Whether its Node is marked as destroyed.
-    pub destroyed: bool,
+    pub is_declared_destroyed: bool,
     /// Whether Muster or an operator has requested that Kubernetes free everything.
-    pub freed: bool,
+    pub is_freed: bool,
 }
 
 impl NodeSeen {
@@ -99,7 +99,7 @@ impl NodeSeen {
     /// The condition for every deletion that rests on a machine's silence. Kubernetes starts the pods of a
     /// deleted Node elsewhere, while a machine that is only cut off keeps writing to its volumes.
     pub fn is_safe_to_delete(&self) -> bool {
-        self.is_kubelet_silent() && (!self.held.volumes || self.held.freed)
+        self.is_kubelet_silent() && (!self.volume_state.has_volumes || self.volume_state.is_freed)
     }
 
     /// Whether this machine has served under the Node's name.
@@ -182,9 +182,9 @@ impl LeaveRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HealSeen {
     /// The healer's Lease.
-    pub lease: Known<Holder>,
+    pub lease: Known<LeaseHolder>,
     /// The Lease of the one server that may restart now.
-    pub turn: Known<Holder>,
+    pub turn: Known<LeaseHolder>,
     /// Nodes of servers, and Nodes that Muster has cordoned or marked as destroyed.
     pub nodes: Known<Vec<NodeSeen>>,
     /// Whether `nodes` was read before this server's last remedy, and may not show it.
@@ -192,7 +192,7 @@ pub struct HealSeen {
     /// The healer's last list of all Nodes.
     pub census: Option<std::sync::Arc<Census>>,
     /// The Nodes whose kubelet has missed a renewal of its Lease. Only a healer in a cloud looks for them.
-    pub overdue: BTreeSet<String>,
+    pub overdue_nodes: BTreeSet<String>,
     /// The machines that have left the cluster, as this server announces them.
     pub departed: Vec<NodeId>,
     pub instances: InstancesSeen,
@@ -209,7 +209,7 @@ pub struct HealSeen {
     pub held_drains: BTreeMap<String, super::HeldDrain>,
     pub since: Since,
     /// The verdict on each server; none while the members or the Nodes cannot be read.
-    pub judged: Option<Vec<super::JudgedServer>>,
+    pub server_verdicts: Option<Vec<super::JudgedServer>>,
     pub pause: Option<PauseSeen>,
     /// The wall clock, in seconds since 1970. It is used for example to end a pause, and to display ages.
     pub now_unix: i64,
@@ -226,7 +226,7 @@ pub struct OwnSeen {
     pub node: Known<()>,
     pub order: Option<Order>,
     /// The identity that is recorded on its Node.
-    pub marked: Known<NodeId>,
+    pub node_identity: Known<NodeId>,
     /// The cloud instance that is recorded on its Node.
     pub instance: Option<Instance>,
     /// The end of etcd's log, while its member does not vote.
@@ -255,8 +255,8 @@ pub struct Requests {
     pub fold: Option<FoldRequest>,
     pub drill: Option<super::DrillRequest>,
     /// A request to recover or fold that cannot be read, and is not carried out.
-    pub unread: Option<Why>,
-    pub unread_leave: Option<Why>,
+    pub unreadable_request: Option<Why>,
+    pub unreadable_leave_request: Option<Why>,
 }
 
 /// The progress of a recovery or a restore on this machine.
@@ -268,7 +268,7 @@ pub struct RestoreSeen {
     /// Whether this machine's lock in the store is final, so that no other machine can restore the cluster.
     pub sealed: bool,
     /// The backups of which this machine has found no intact copy.
-    pub damaged: BTreeSet<String>,
+    pub damaged_backups: BTreeSet<String>,
 }
 
 impl HealSeen {
@@ -278,7 +278,8 @@ impl HealSeen {
     }
 
     pub fn overdue_agents(&self) -> impl Iterator<Item = &NodeSeen> {
-        self.listed_nodes().filter(|node| !node.server && !node.deleting && self.overdue.contains(&node.name))
+        self.listed_nodes()
+            .filter(|node| !node.server && !node.deleting && self.overdue_nodes.contains(&node.name))
     }
 
     /// The Nodes whose kubelet was silent in the last list of all Nodes.
@@ -302,8 +303,8 @@ impl HealSeen {
 
     /// Whether this node may still act on a decision made from these facts. The current `lease` must be this node's,
     /// and no other node may have held it since `self.lease` was read.
-    pub fn still_holds_healer_lease(&self, lease: &Known<Holder>, now: Instant) -> bool {
-        let until = |lease: &Known<Holder>| lease.yes().and_then(|holder| holder.until);
+    pub fn still_holds_healer_lease(&self, lease: &Known<LeaseHolder>, now: Instant) -> bool {
+        let until = |lease: &Known<LeaseHolder>| lease.yes().and_then(|holder| holder.until);
         // After a renewal, the holder may act for `AUTHORITY_PERIOD` (`until`), and nobody else can take the Lease for
         // the longer `DURATION`. So if the Lease that was read has not expired yet, no other node has held it.
         let unbroken =
@@ -332,7 +333,7 @@ mod tests {
     fn a_decision_outlasts_slow_questions_only_while_the_lease_is_renewed() {
         let s = Instant::from_secs;
         let renewed = |at: Option<u64>| {
-            Known::Yes(Holder { id: "a".to_owned(), until: at.map(|at| s(at) + AUTHORITY_PERIOD) })
+            Known::Yes(LeaseHolder { id: "a".to_owned(), until: at.map(|at| s(at) + AUTHORITY_PERIOD) })
         };
         let seen = HealSeen { lease: renewed(Some(100)), ..HealSeen::default() };
         assert!(seen.still_holds_healer_lease(&renewed(Some(100)), s(108)));

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use super::healer::{Healer, keeps_place};
+use super::healer::{Healer, still_counts_as_joining};
 use super::quorum::MemberChange;
 use super::remedy::{Advice, Remedy};
 use super::verdict::Verdict;
@@ -21,9 +21,9 @@ pub const SURPLUS_DELAY: Duration = Duration::from_secs(30);
 
 /// Demotes one server when there are more voters than wanted, all of them live.
 pub(super) fn handle_surplus(healer: &Healer<'_>) -> Advice {
-    let voters = healer.voters();
+    let voters = healer.voter_count();
     let detail = format!("{voters} servers vote and {} are wanted", healer.wanted_servers());
-    let wrong_count_for = healer.seen.age(healer.seen.heal.since.wrong_count);
+    let wrong_count_for = healer.seen.age(healer.seen.heal.since.wrong_server_count);
     let mut live_voters: Vec<&Claim> = healer.live().filter(|claim| claim.votes()).collect();
     // A demotion waits until all servers are healthy, with one exception. If somebody deletes a Node that lacks k3s's
     // etcd label, its etcd member keeps running. That server counts as unhealthy, but is the first to be demoted.
@@ -65,7 +65,7 @@ pub(super) fn handle_surplus(healer: &Healer<'_>) -> Advice {
 /// Promotes a spare if there are fewer voters than wanted. Otherwise the healer is free, and a feature may
 /// ask it to begin work on another machine, such as the drain before a reboot.
 pub(super) fn fill_vacancy(healer: &Healer<'_>) -> Advice {
-    let voters = healer.voters();
+    let voters = healer.voter_count();
     if voters >= healer.wanted_servers() {
         let unhealthy_server = healer.judged.iter().find(|server| server.verdict != Verdict::Healthy);
         let unhealthy_machines = Vec::from_iter(change::list_unhealthy(healer.seen));
@@ -79,13 +79,18 @@ pub(super) fn fill_vacancy(healer: &Healer<'_>) -> Advice {
     let detail = format!("{voters} of {} servers", healer.wanted_servers());
     // A joining server that is unreachable may be rebooting, so it keeps its place for the grace period.
     let is_still_expected = |peer: &Peer| {
-        keeps_place(peer, &healer.seen.heal.since.silent, healer.seen.now, healer.settings.healing.grace)
+        still_counts_as_joining(
+            peer,
+            &healer.seen.heal.since.silent,
+            healer.seen.now,
+            healer.settings.healing.grace,
+        )
     };
     if let Some(claim) = healer.joining_servers(is_still_expected).first() {
         let next = format!("{} is on its way", claim.name);
         return Advice::wait(Why::new(Rule::ServerJoining, detail, next));
     }
-    let wrong_count_for = healer.seen.age(healer.seen.heal.since.wrong_count);
+    let wrong_count_for = healer.seen.age(healer.seen.heal.since.wrong_server_count);
     let spares = healer.spares();
     let Some(spare) = spares.first() else {
         let next = "no agent can become a server: muster doctor there says why. To add a machine: muster invite | ssh root@ADDRESS sh";

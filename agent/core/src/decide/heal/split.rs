@@ -22,8 +22,9 @@ pub(in crate::decide) fn split(seen: &Observed, certificate: &Certificate) -> Op
         );
         return Some(Why::new(Rule::MembersSplit, detail, next));
     }
-    let reporter =
-        seen.live_in(certificate).find(|claim| seen.is_current(claim) && claim.asks() == Some(Ask::Split))?;
+    let reporter = seen
+        .live_in(certificate)
+        .find(|claim| seen.knows_current_recovery(claim) && claim.asks() == Some(Ask::Split))?;
     let detail = format!("{} reports a server that votes and is not in its member list", reporter.name);
     Some(Why::new(Rule::MembersSplitTold, detail, next))
 }

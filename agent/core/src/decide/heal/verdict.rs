@@ -76,7 +76,7 @@ impl Evidence {
             Membership::None => "etcd: no member",
         });
         lines.extend(etcd.map(str::to_owned));
-        lines.extend(self.terminated.iter().map(|by| format!("terminated: {by}")));
+        lines.extend(self.termination_source.iter().map(|by| format!("terminated: {by}")));
         lines.extend(self.replaced.iter().map(|by| format!("replaced: {by}")));
         lines
     }
@@ -119,7 +119,7 @@ pub fn judge(
                 reach: seen.reach.get(&claim.address).copied(),
                 node: Known::Absent,
                 etcd: (datastore == Datastore::Etcd).then_some(Membership::None),
-                terminated: None,
+                termination_source: None,
                 replaced: None,
             },
         });
@@ -130,7 +130,7 @@ pub fn judge(
 /// Live servers of this cluster that claim to vote but are not in this server's own list: either one list is old,
 /// or there are two clusters. Servers from before a recovery (`recovery` is the number that this node knows) do
 /// not count, because they were given up.
-pub fn strangers<'a>(
+pub fn list_unlisted_voters<'a>(
     members: &'a [MemberSeen],
     peers: &'a BTreeMap<NodeId, Peer>,
     cluster: &'a ClusterId,
@@ -230,7 +230,7 @@ fn judge_member(
         reach,
         node: node_ready(seen, node),
         etcd: (member.datastore == Datastore::Etcd).then_some(membership),
-        terminated: member
+        termination_source: member
             .address
             .and_then(|address| seen.terminated.get(&address).cloned())
             .or_else(|| Some(GoneProof::of_node(seen, node?)?.to_string())),
@@ -266,7 +266,7 @@ fn verdict(evidence: &Evidence, has_impostor: bool) -> Verdict {
     if evidence.replaced.is_some() && !answers {
         return Verdict::Gone;
     }
-    if evidence.terminated.is_some() && !answers && evidence.is_live_in_gossip != Some(true) {
+    if evidence.termination_source.is_some() && !answers && evidence.is_live_in_gossip != Some(true) {
         return Verdict::Gone;
     }
     let not_ready = match &evidence.node {
@@ -314,7 +314,7 @@ mod tests {
             reach,
             node,
             etcd: Some(Membership::Voter),
-            terminated: None,
+            termination_source: None,
             replaced: None,
         }
     }
@@ -355,7 +355,7 @@ mod tests {
     #[test]
     fn a_machine_that_is_terminated_or_replaced_is_gone_unless_it_speaks() {
         let mut gone = evidence(Some(false), Some(Reach::Silent), Known::Yes(NodeReady::Ready));
-        gone.terminated = Some("aws".into());
+        gone.termination_source = Some("aws".into());
         assert_eq!(verdict(&gone, false), Verdict::Gone);
         gone.reach = Some(Reach::Answers);
         assert_eq!(verdict(&gone, false), Verdict::Suspect, "it still answers");

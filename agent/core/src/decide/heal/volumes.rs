@@ -31,7 +31,7 @@ pub fn list_terminated_names<'a>(
 
 /// Whether the deletion of a server's Node must wait, because Kubernetes is about to free its volumes.
 pub(super) fn awaits_volume_release(seen: &HealSeen, node: &NodeSeen, age: Duration) -> bool {
-    node.held.volumes && age < VOLUME_RELEASE_TIMEOUT && GoneProof::of_node(seen, node).is_some()
+    node.volume_state.has_volumes && age < VOLUME_RELEASE_TIMEOUT && GoneProof::of_node(seen, node).is_some()
 }
 
 /// Frees the resources that Kubernetes keeps for a machine that is permanently gone, and undoes that if the
@@ -39,7 +39,7 @@ pub(super) fn awaits_volume_release(seen: &HealSeen, node: &NodeSeen, age: Durat
 pub(in crate::decide) fn plan_volume_release(seen: &Observed, is_healing_on: bool) -> Option<(Why, Remedy)> {
     let heal = &seen.heal;
     let nodes = || heal.listed_nodes().filter(|node| !node.deleting);
-    if let Some(node) = nodes().find(|node| node.held.destroyed && node.is_ready()) {
+    if let Some(node) = nodes().find(|node| node.volume_state.is_declared_destroyed && node.is_ready()) {
         let detail = format!("{} was reported as destroyed, but it is running", node.name);
         let why = Why::new(Rule::CordonLeft, detail, "it takes pods again");
         return Some((why, Remedy::Readmit { name: node.name.clone() }));
@@ -49,11 +49,11 @@ pub(in crate::decide) fn plan_volume_release(seen: &Observed, is_healing_on: boo
     let census_only = heal.silent_nodes().filter(|node| heal.node(&node.name).is_none());
     for node in nodes().chain(census_only) {
         // The release was already requested, or Kubernetes still hears the kubelet.
-        if node.held.freed || !node.is_kubelet_silent() {
+        if node.volume_state.is_freed || !node.is_kubelet_silent() {
             continue;
         }
         // With healing off, only a machine that an operator has declared destroyed is released.
-        if !is_healing_on && !node.held.destroyed {
+        if !is_healing_on && !node.volume_state.is_declared_destroyed {
             continue;
         }
         // Its Muster still answers, so the machine may still write.
@@ -84,9 +84,12 @@ fn release_volumes(seen: &Observed, node: &NodeSeen, proof: GoneProof) -> (Why, 
 /// Servers that were replaced because they were silent, and whose Nodes still hold volumes.
 pub fn list_servers_holding_volumes(seen: &Observed) -> Vec<String> {
     let Some((members, nodes)) = seen.k3s.members.yes().zip(seen.heal.nodes.yes()) else { return Vec::new() };
-    let holding = nodes
-        .iter()
-        .filter(|node| node.server && node.is_kubelet_silent() && node.held.volumes && !node.held.freed);
+    let holding = nodes.iter().filter(|node| {
+        node.server
+            && node.is_kubelet_silent()
+            && node.volume_state.has_volumes
+            && !node.volume_state.is_freed
+    });
     holding
         .map(|node| node.name.clone())
         .filter(|name| !has_member(members, name) && seen.live().all(|claim| claim.name != *name))
@@ -96,13 +99,13 @@ pub fn list_servers_holding_volumes(seen: &Observed) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::decide::heal::{Held, tests::node};
+    use crate::decide::heal::{VolumeState, tests::node};
     use crate::decide::tests::{certified, heal_of, settings};
     use crate::types::{Known, NodeReady};
 
-    fn silent(n: u8, held: Held) -> NodeSeen {
+    fn silent(n: u8, held: VolumeState) -> NodeSeen {
         let ready = Known::Yes(NodeReady::Unheard("NodeStatusUnknown".into()));
-        NodeSeen { ready, server: false, identity: None, held, ..node(n) }
+        NodeSeen { ready, server: false, identity: None, volume_state: held, ..node(n) }
     }
 
     fn outcome(node: NodeSeen, change: impl FnOnce(&mut HealSeen)) -> Option<String> {
@@ -116,8 +119,8 @@ mod tests {
     /// Silence alone frees nothing: the machine may only be cut off, and still be writing.
     #[test]
     fn volumes_are_freed_on_a_word_and_never_for_silence() {
-        let volumes = Held { volumes: true, ..Held::default() };
-        let destroyed = Held { destroyed: true, ..volumes };
+        let volumes = VolumeState { has_volumes: true, ..VolumeState::default() };
+        let destroyed = VolumeState { is_declared_destroyed: true, ..volumes };
         let ended = |seen: &mut HealSeen| {
             seen.terminated.insert([10, 0, 0, 7].into(), "aws: i-7 is terminated".into());
         };
@@ -126,7 +129,7 @@ mod tests {
         assert_eq!(outcome(silent(7, volumes), nothing), None, "silent, and nobody says more");
         assert_eq!(outcome(silent(7, destroyed), nothing), frees, "a person says so");
         assert_eq!(outcome(silent(7, volumes), ended), frees, "its cloud says so");
-        assert_eq!(outcome(silent(7, Held { freed: true, ..destroyed }), nothing), None, "done");
+        assert_eq!(outcome(silent(7, VolumeState { is_freed: true, ..destroyed }), nothing), None, "done");
         let speaks = |ready| NodeSeen { ready: Known::Yes(ready), ..silent(7, destroyed) };
         assert_eq!(outcome(speaks(NodeReady::NotReady), ended), None, "its kubelet speaks");
         assert_eq!(outcome(speaks(NodeReady::Ready), nothing).as_deref(), Some("readmit"), "it is back");

@@ -5,11 +5,11 @@
 use std::time::Duration;
 
 use crate::config::Settings;
-use crate::decide::damage::failing_disk;
+use crate::decide::damage::warn_of_failing_disk;
 use crate::decide::heal::quorum::voters;
-use crate::decide::new_settings::report_failed_rehearsal;
+use crate::decide::new_settings::report_failing_server_flags;
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Act, ask_members, discards};
+use crate::decide::plan::{Act, ask_members, plan_discard_data};
 use crate::decide::rules::{Case, RuleResult};
 use crate::founding::Certificate;
 use crate::ledger::Record;
@@ -27,7 +27,7 @@ const GAVE_UP: &str = "this machine could not become a server";
 pub(in crate::decide) fn is_overdue(seen: &Observed, settings: &Settings) -> bool {
     seen.record.is_joining_server()
         && !seen.k3s.votes()
-        && seen.watch.trying_for >= settings.healing.patience + PATIENCE_MARGIN
+        && seen.watch.trying_for >= settings.healing.promotion_timeout + PATIENCE_MARGIN
 }
 
 /// Asks a server for etcd's members, to learn whether this machine votes after all. `seen.members` holds the answer
@@ -45,15 +45,15 @@ pub(in crate::decide) fn ask_members_if_overdue(
 
 /// Whether this server may turn from a learner into a voter at any moment, which is so once its etcd has written a
 /// log (`wal`). It must not abandon its join then, because the quorum may need it.
-pub(super) fn may_be_promoted(case: &Case<'_>) -> bool {
+pub(super) fn may_become_voter(case: &Case<'_>) -> bool {
     case.is_server() && case.seen.datastore() == Datastore::Etcd && !case.seen.heal.own.wal.is_absent()
 }
 
 /// Gives up once another server's member list shows that this machine is no voter. A learner that may still get a
 /// vote continues until the cluster removes it, and gives up before it is added again.
-pub(in crate::decide) fn cannot_become_a_server(case: &Case<'_>) -> Option<RuleResult> {
+pub(in crate::decide) fn give_up_if_overdue(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, .. } = *case;
-    if !is_overdue(seen, settings) || may_be_promoted(case) {
+    if !is_overdue(seen, settings) || may_become_voter(case) {
         return None;
     }
     let members = seen.members.yes()?;
@@ -67,8 +67,8 @@ pub(in crate::decide) fn cannot_become_a_server(case: &Case<'_>) -> Option<RuleR
     let reason = format!("{GAVE_UP} in {} s: {cause}", seen.watch.trying_for.as_secs());
     let next = "it joins as an agent, and another machine is tried";
     // Discards are numbered. `gave_up` stores the number of this one, to mark it as caused by giving up.
-    let record = Record { gave_up: Some(seen.record.next_discarded()), ..Record::clone(&seen.record) };
-    RuleResult::plan(discards(&record, Rule::ServerStartFailed, reason, next))
+    let record = Record { gave_up: Some(seen.record.next_discard_number()), ..Record::clone(&seen.record) };
+    RuleResult::plan(plan_discard_data(&record, Rule::ServerStartFailed, reason, next))
 }
 
 /// Why this machine gave up, for as long as it is not chosen again.
@@ -87,8 +87,8 @@ pub(in crate::decide) fn find_server_obstacle(seen: &Observed) -> Option<Why> {
         .first()
         .cloned()
         .or_else(|| explain_giving_up(seen))
-        .or_else(|| failing_disk(seen))
-        .or_else(|| report_failed_rehearsal(seen))
+        .or_else(|| warn_of_failing_disk(seen))
+        .or_else(|| report_failing_server_flags(seen))
 }
 
 #[cfg(test)]

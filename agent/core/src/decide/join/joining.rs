@@ -6,26 +6,26 @@ use std::time::Duration;
 
 use super::{discard, give_up, removed, roles, server};
 use crate::decide::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, ask_members, commits, configure, waits};
-use crate::decide::ready::{explain_k3s_start, waits_to_run};
-use crate::decide::rules::{Case, RuleResult, Step, run_until_plan};
+use crate::decide::ready::{explain_k3s_start, plan_wait_for_prerequisites};
+use crate::decide::rules::{Case, MemberRule, RuleResult, run_until_plan};
 use crate::decide::{by_hand, damage, database, heal, shared_settings};
 use crate::gossip::{Ask, Claim, Role};
 use crate::ledger::{Data, Record};
 use crate::types::{Datastore, Known, Phase, Rule, Why};
 
 /// The first matching rule decides. Safety depends on the order.
-const JOINING: &[Step] = &[
+const JOINING: &[MemberRule] = &[
     by_hand::stays_stopped,
     damage::replaces_files,
-    damage::reports_unread,
+    damage::reports_unreadable_file,
     waits_for_host_and_k3s,
     stops_its_old_role,
     records_membership_from_etcd_log,
     // A machine that should not join abandons what it has begun.
     was_asked_to_leave,
-    removed::was_removed,
-    heal::is_one_server_too_many,
-    give_up::cannot_become_a_server,
+    removed::handle_removal,
+    heal::give_up_if_servers_full,
+    give_up::give_up_if_overdue,
     has_joined,
     records_membership_of_voter,
     // A running k3s keeps running, unless the server through which it joins is gone.
@@ -66,7 +66,7 @@ pub(in crate::decide) fn decide(case: &Case<'_>) -> Plan {
 /// machine that must leave stays a learner, because it may be gone in seconds, and a dead learner costs no vote.
 fn promote_own_learner(case: &Case<'_>, plan: &Plan) -> Option<Act> {
     let Case { seen, certificate, .. } = *case;
-    let learner = seen.k3s.learner.filter(|learner| learner.has_started())?;
+    let learner = seen.k3s.learner.filter(|learner| learner.has_started_cleanly())?;
     let stops = plan.acts.iter().any(|act| matches!(act, Act::Stop { .. } | Act::Retire { .. }));
     let must_leave = seen.heal.requests.leave.is_some();
     let continues = plan.phase == Phase::Joining && plan.commit.is_none() && !stops && !must_leave;
@@ -76,7 +76,7 @@ fn promote_own_learner(case: &Case<'_>, plan: &Plan) -> Option<Act> {
 }
 
 fn waits_for_host_and_k3s(case: &Case<'_>) -> Option<RuleResult> {
-    waits_to_run(case.seen).map(RuleResult::Plan)
+    plan_wait_for_prerequisites(case.seen).map(RuleResult::Plan)
 }
 
 /// The old role's pods keep running under containerd.
@@ -99,7 +99,8 @@ fn records_membership_from_etcd_log(case: &Case<'_>) -> Option<RuleResult> {
     if !is_voter_by_log || seen.find_join_server(certificate).is_some() {
         return None;
     }
-    let voting_peers = seen.of_cluster(certificate).map(|(claim, _)| claim).filter(|claim| claim.votes());
+    let voting_peers =
+        seen.claims_in_cluster(certificate).map(|(claim, _)| claim).filter(|claim| claim.votes());
     let mut voters: BTreeMap<_, _> = voting_peers.map(|claim| (claim.name.clone(), claim.address)).collect();
     // The founder was the first voter.
     if voters.is_empty() {
@@ -121,14 +122,14 @@ fn was_asked_to_leave(case: &Case<'_>) -> Option<RuleResult> {
     }
 
     // A learner waits for its promotion or removal. Without a live server, neither can come.
-    if give_up::may_be_promoted(case) && case.seen.find_join_server(case.certificate).is_some() {
+    if give_up::may_become_voter(case) && case.seen.find_join_server(case.certificate).is_some() {
         let detail =
             format!("this server leaves ({}), and etcd may count its vote at any moment", request.reason);
         let next = "continues when it votes, or the cluster has removed its member";
         return RuleResult::note(Why::new(Rule::LeavingWaits, detail, next));
     }
     // Stop k3s before discarding, because its etcd may have started since the disk was read.
-    if case.is_server() && case.runs() {
+    if case.is_server() && case.is_k3s_running() {
         let why = Why::new(Rule::Leaving, format!("this server leaves: {}", request.reason), "k3s stops");
         return RuleResult::plan(acts(Phase::Joining, why, vec![Act::Stop { role: case.role }], FAST_TICK));
     }
@@ -151,7 +152,7 @@ fn records_membership_of_voter(case: &Case<'_>) -> Option<RuleResult> {
     if !case.is_server() {
         return None;
     }
-    let voters = heal::voters_changed(seen)?;
+    let voters = heal::find_changed_voters(seen)?;
     RuleResult::plan(commits(
         Phase::Joining,
         explain_k3s_start(seen, role),
@@ -165,12 +166,12 @@ fn as_member(case: &Case<'_>) -> Record {
 }
 
 fn runs_through_lost_server(case: &Case<'_>) -> bool {
-    case.runs() && server::joins_through_lost_server(case.seen, case.role, case.certificate)
+    case.is_k3s_running() && server::joins_through_lost_server(case.seen, case.role, case.certificate)
 }
 
 fn lets_k3s_start(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
-    if !case.runs() || !seen.k3s.faults.is_empty() || runs_through_lost_server(case) {
+    if !case.is_k3s_running() || !seen.k3s.faults.is_empty() || runs_through_lost_server(case) {
         return None;
     }
     // Rewrite the configuration of a stalled k3s, because a setting may cause a crash loop with an unknown
@@ -197,7 +198,7 @@ fn stops_if_join_server_is_gone(case: &Case<'_>) -> Option<RuleResult> {
 }
 
 fn deletes_old_node_with_its_name(case: &Case<'_>) -> Option<RuleResult> {
-    if !case.is_server() || !case.runs() {
+    if !case.is_server() || !case.is_k3s_running() {
         return None;
     }
     let step = database::remove_old_own_node(case.seen)?;
@@ -217,7 +218,7 @@ fn starts_on_its_own_data(case: &Case<'_>) -> Option<RuleResult> {
     let has_begun_joining = k3s.server_data.yes().is_some()
         && k3s.configured_server.yes().is_some()
         && k3s.disk_ca.yes().is_some();
-    if !case.is_server() || case.runs() || !has_begun_joining {
+    if !case.is_server() || case.is_k3s_running() || !has_begun_joining {
         return None;
     }
     // If the cluster has removed this member, the start keeps failing, and the operator sees that fault first.
@@ -226,7 +227,7 @@ fn starts_on_its_own_data(case: &Case<'_>) -> Option<RuleResult> {
 
 /// Waits for the cluster's shared settings. After a restore, machines take their roles before those are announced.
 fn waits_for_the_settings(case: &Case<'_>) -> Option<RuleResult> {
-    if case.runs() {
+    if case.is_k3s_running() {
         return None;
     }
     let why = shared_settings::explain_missing_settings(case.seen.view())?;
@@ -236,7 +237,7 @@ fn waits_for_the_settings(case: &Case<'_>) -> Option<RuleResult> {
 fn waits_for_its_turn(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     let server = seen.find_join_server(certificate)?;
-    if !case.is_server() || case.runs() || seen.datastore() != Datastore::Etcd {
+    if !case.is_server() || case.is_k3s_running() || seen.datastore() != Datastore::Etcd {
         return None;
     }
     let first = roles::find_server_ahead(seen, certificate)?;
@@ -250,7 +251,7 @@ fn waits_for_its_turn(case: &Case<'_>) -> Option<RuleResult> {
 fn waits_for_its_name(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     let server = seen.find_join_server(certificate)?;
-    if !case.is_server() || case.runs() || seen.k3s.configuration.yes().is_none() {
+    if !case.is_server() || case.is_k3s_running() || seen.k3s.configuration.yes().is_none() {
         return None;
     }
     let (why, wake) = match &seen.members {
@@ -273,7 +274,7 @@ fn joins_a_proven_server(case: &Case<'_>) -> Option<RuleResult> {
     let check = Act::Check { address: server.address };
     let plan = match seen.ca_checks.get(&server.address) {
         Some(Known::Yes(ca)) if *ca == certificate.ca_hash => {
-            let start = (!case.runs()).then_some(Act::Start { role });
+            let start = (!case.is_k3s_running()).then_some(Act::Start { role });
             // A running agent keeps a lost server's address, because only that shows that k3s needs a restart.
             let join_address = server::lost_server_of_running_agent(seen, role).unwrap_or(server.address);
             plan_k3s_start(case, [configure(certificate, role, Some(join_address))].into_iter().chain(start))
@@ -301,11 +302,12 @@ fn joins_a_proven_server(case: &Case<'_>) -> Option<RuleResult> {
 fn finds_no_server(case: &Case<'_>) -> Plan {
     let Case { seen, certificate, .. } = *case;
     if case.is_server()
-        && let Some(plan) = database::starts_alone(seen, certificate, case.runs())
+        && let Some(plan) = database::plan_start_from_database(seen, certificate, case.is_k3s_running())
     {
         return plan;
     }
-    let why = database::nobody_serves(seen).unwrap_or_else(|| server::explain_no_server(seen, certificate));
+    let why = database::explain_no_serving_server(seen)
+        .unwrap_or_else(|| server::explain_no_server(seen, certificate));
     let mut plan = waits(Phase::Joining, why, WAITING_TICK);
     plan.why.extend(seen.k3s.reasons());
     plan.asks = seen.k3s.ask_for_name();

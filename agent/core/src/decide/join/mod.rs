@@ -10,10 +10,10 @@ pub(super) mod server;
 use super::heal::quorum::has_member;
 use super::observed::Observed;
 use super::plan::{
-    FAST_TICK, MOVED_ASIDE, Plan, STEADY_TICK, WAITING_TICK, acts, ask_members, commits, configure, discards,
-    explain_not_chosen, waits,
+    FAST_TICK, MOVED_ASIDE, Plan, STEADY_TICK, WAITING_TICK, acts, ask_members, commits, configure,
+    explain_not_chosen, plan_discard_data, waits,
 };
-use super::ready::waits_to_run;
+use super::ready::plan_wait_for_prerequisites;
 use super::rules::Case;
 use super::{database, features, late_disk, member, progress, shared_settings};
 use crate::config::Settings;
@@ -70,7 +70,7 @@ fn plan_provisional(seen: &Observed, certificate: &Certificate) -> Plan {
     let has_joined =
         |claim: &&Claim| certificate.first_servers.contains(&claim.owner) && claim.voter.is_some();
     if seen.datastore() == Datastore::Etcd
-        && let Some(other) = seen.of_cluster(certificate).map(|(claim, _)| claim).find(has_joined)
+        && let Some(other) = seen.claims_in_cluster(certificate).map(|(claim, _)| claim).find(has_joined)
     {
         let reason = format!("{} has joined a copy of this machine, which created the cluster", other.name);
         return discard(seen, reason);
@@ -84,7 +84,7 @@ fn plan_provisional(seen: &Observed, certificate: &Certificate) -> Plan {
             // Rewrite k3s's configuration without `cluster-init` in this very tick. If the cluster was restored from a
             // backup with other settings, Muster restarts before the next tick.
             let remove_cluster_init =
-                configure(certificate, Role::Server, server::stable_server(seen, certificate));
+                configure(certificate, Role::Server, server::choose_configured_server(seen, certificate));
             Plan { acts: vec![remove_cluster_init], ..commits(Phase::Founding, why, next) }
         }
         Known::Yes(_) | Known::Absent => {
@@ -99,7 +99,7 @@ fn wait_for_readable_disk(phase: Phase, unread: &Unread) -> Plan {
 }
 
 fn discard(seen: &Observed, reason: String) -> Plan {
-    discards(&seen.record, Rule::Discarding, reason, MOVED_ASIDE)
+    plan_discard_data(&seen.record, Rule::Discarding, reason, MOVED_ASIDE)
 }
 
 /// Plans for a node that has a certificate but no data of its own yet.
@@ -121,25 +121,25 @@ fn plan_newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate
         let detail = format!("balancer of cluster {}", settings.cluster);
         return waits(Phase::Serving, Why::new(Rule::Serving, detail, "nothing to do"), STEADY_TICK);
     }
-    if let Some(plan) = features::hold(seen, Checkpoint::TakeRole) {
+    if let Some(plan) = features::find_wait_at_checkpoint(seen, Checkpoint::TakeRole) {
         return plan;
     }
-    if let Some(why) =
-        take_over::holds_members(seen).or_else(|| shared_settings::explain_missing_settings(seen.view()))
+    if let Some(why) = take_over::explain_membership_freeze(seen)
+        .or_else(|| shared_settings::explain_missing_settings(seen.view()))
     {
         return waits(Phase::Joining, why, WAITING_TICK);
     }
-    if let Some(plan) = waits_to_run(seen).or_else(|| progress::backs_off(seen)) {
+    if let Some(plan) = plan_wait_for_prerequisites(seen).or_else(|| progress::plan_join_backoff(seen)) {
         return plan;
     }
-    if let Some(plan) = features::hold(seen, Checkpoint::StartK3s) {
+    if let Some(plan) = features::find_wait_at_checkpoint(seen, Checkpoint::StartK3s) {
         return plan;
     }
     match roles::choose(seen, settings, certificate) {
         Choice::Take(role, why) => {
             commits(Phase::Joining, why, seen.record.with_data(Data::joining(role, certificate)))
         }
-        Choice::Ask => match seen.find_join_server(certificate) {
+        Choice::FetchMembers => match seen.find_join_server(certificate) {
             Some(server) => {
                 let detail = format!("asking {} for the cluster's members", server.name);
                 let step = ask_members(server, certificate);

@@ -13,7 +13,7 @@ const SEED_SILENCE: Duration = Duration::from_secs(3_600);
 /// Members remember each other and need no seeds, so without this warning only the next new machine would notice.
 pub fn warn_of_dead_seeds(seen: &Observed, settings: &Settings) -> Option<Why> {
     let relies_on_seeds = !settings.seeds.is_empty() && !settings.discovery.has_any_source();
-    if !relies_on_seeds || !seen.serves() || seen.age(seen.watch.started) < SEED_SILENCE {
+    if !relies_on_seeds || !seen.serves() || seen.age(seen.watch.muster_started_at) < SEED_SILENCE {
         return None;
     }
 

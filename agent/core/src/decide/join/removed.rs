@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::decide::heal::quorum::{majority, voters};
 use crate::decide::heal::quorum_lost;
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Act, RepairCause, WAITING_TICK, acts, ask_members, discards, waits};
+use crate::decide::plan::{Act, RepairCause, WAITING_TICK, acts, ask_members, plan_discard_data, waits};
 use crate::decide::rules::{Case, RuleResult};
 use crate::decide::{damage, recover};
 use crate::founding::Certificate;
@@ -33,7 +33,7 @@ pub(in crate::decide) fn ask_members_if_voteless(seen: &Observed, certificate: &
 /// A removed member resets itself to a new node once a working server with the certificate's CA has returned
 /// a member list without it. A machine whose address changed does the same: the cluster still lists its
 /// member at the old address.
-pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<RuleResult> {
+pub(in crate::decide) fn handle_removal(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     if !case.is_server() || seen.datastore() == Datastore::Database {
         // An agent has no etcd member, and neither has a server on an external database.
@@ -160,13 +160,14 @@ fn judge_by_list(case: &Case<'_>, server: &Claim, symptom: &str, has_other_sign:
     // rejoins as an agent. `gave_up` records that, as the number of the directory to which its data is moved.
     let has_spare = seen.live_in(certificate).any(Claim::is_spare);
     if has_spare && damage::fails_to_serve(seen, case.settings) {
-        let record = Record { gave_up: Some(seen.record.next_discarded()), ..Record::clone(&seen.record) };
+        let record =
+            Record { gave_up: Some(seen.record.next_discard_number()), ..Record::clone(&seen.record) };
         let then = "its data is moved aside, not deleted. It joins as an agent, and a spare takes its place";
-        let plan = discards(&record, Rule::Rejoining, reason, then);
+        let plan = plan_discard_data(&record, Rule::Rejoining, reason, then);
         return RuleResult::plan(damage::add_repair_step(case, RepairCause::NotWorking, plan));
     }
     let then = "its data is moved aside, not deleted, and it joins as a new node";
-    RuleResult::plan(discards(&seen.record, Rule::Rejoining, reason, then))
+    RuleResult::plan(plan_discard_data(&seen.record, Rule::Rejoining, reason, then))
 }
 
 fn list_names(members: &[crate::types::MemberSeen]) -> String {

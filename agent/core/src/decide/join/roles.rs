@@ -24,7 +24,7 @@ pub(in crate::decide) enum Choice {
     /// Take this role; the reason is kept for the status.
     Take(Role, Why),
     /// etcd's member list must be fetched first.
-    Ask,
+    FetchMembers,
     /// Wait, because another machine of this name is still a member, or a place is still reserved.
     Wait(Why),
 }
@@ -57,7 +57,7 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
     if !is_first_server && servers().count() >= wanted {
         return Choice::Take(Role::Agent, explain_no_vacancy(wanted, servers().count()));
     }
-    let Known::Yes(members) = &seen.members else { return Choice::Ask };
+    let Known::Yes(members) = &seen.members else { return Choice::FetchMembers };
     if let Some(why) = explain_held_name(seen, members) {
         return Choice::Wait(why);
     }

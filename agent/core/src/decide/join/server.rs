@@ -45,7 +45,7 @@ pub(in crate::decide) fn explain_lost_server(seen: &Observed) -> Why {
 /// Sends an agent to another server when the one in its configuration is gone and its Node is not Ready.
 /// k3s's balancer remembers the servers that it has learned of, but an agent that joined while there was one
 /// server may know no other.
-pub(in crate::decide) fn is_cut_off(case: &Case<'_>) -> Option<RuleResult> {
+pub(in crate::decide) fn redirect_cut_off_agent(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, role, .. } = *case;
     let Known::Yes(join_address) = &seen.k3s.configured_server else { return None };
     let is_ready = seen.k3s.ready == Known::Yes(true);
@@ -107,10 +107,13 @@ fn gone_for(seen: &Observed, address: IpAddr) -> Duration {
 
 /// The server to name in a member's configuration. It is kept while it remains a server, so that the file
 /// does not change with every claim.
-pub(in crate::decide) fn stable_server(seen: &Observed, certificate: &Certificate) -> Option<IpAddr> {
+pub(in crate::decide) fn choose_configured_server(
+    seen: &Observed,
+    certificate: &Certificate,
+) -> Option<IpAddr> {
     let own_address = seen.node.address;
     // A server that has missed the latest recovery from a lost quorum does not count, because its etcd is abandoned.
-    let is_current = |claim: &Claim| seen.is_current(claim);
+    let is_current = |claim: &Claim| seen.knows_current_recovery(claim);
     // The address may have a new owner, so dead peers count only if no live peer has it.
     let is_server = |address: &IpAddr| {
         let has_live_peer = peers_at(seen, *address).any(|peer| peer.live);
@@ -188,7 +191,7 @@ pub(in crate::decide) fn explain_no_server(seen: &Observed, certificate: &Certif
         };
         let start_them_first =
             if missing.is_empty() { "" } else { "start them. Only if all of them are destroyed, " };
-        let annul_command = objectors.command(&BTreeSet::new());
+        let annul_command = objectors.format_annul_command(&BTreeSet::new());
         let start_empty = annul_command.map_or_else(String::new, |command| {
             format!(". Without a backup its data is lost. To create an empty cluster: {command}")
         });

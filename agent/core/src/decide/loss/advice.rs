@@ -44,7 +44,7 @@ pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, plan: &mu
 /// proven.
 fn warn_of_unknown_instance(seen: &Observed, settings: &Settings) -> Option<Why> {
     let instances = &seen.heal.instances;
-    let has_had_time = seen.age(seen.watch.started) >= IDENTIFICATION_TIMEOUT;
+    let has_had_time = seen.age(seen.watch.muster_started_at) >= IDENTIFICATION_TIMEOUT;
     let needs_instance_id = seen.serves() && settings.backups.restores_automatically();
     if instances.own.is_some() || !has_had_time || !needs_instance_id {
         return None;
@@ -75,8 +75,9 @@ fn advise_command(seen: &Observed, why: &Why) -> Option<String> {
     let voters = seen.voters();
     let is_surviving_server = seen.record.is_member_server();
     // Names are reused, so a name counts as terminated only if no other server has it.
-    terminated
-        .retain(|name| !only_unreachable.contains(name) && !seen.could_vote(name) && *name != seen.node.name);
+    terminated.retain(|name| {
+        !only_unreachable.contains(name) && !seen.has_live_voter_named(name) && *name != seen.node.name
+    });
     // A surviving server knows the voters, and only their loss affects the quorum.
     terminated.retain(|name| !is_surviving_server || voters.contains_key(*name));
     if terminated.is_empty() || seen.datastore() == Datastore::Database {
@@ -124,8 +125,9 @@ fn describe_progress(seen: &Observed, settings: &Settings, why: &mut Why) {
 
     // A server with data needs every other server to answer or be proven gone. Other machines need the cluster to be
     // lost.
-    let loss_proof = if seen.holds_data() { account_for_servers(seen) } else { check_loss(seen, settings) };
-    let knows_own_etcd_revision = seen.holds_data() && seen.heal.own.revision.is_some();
+    let loss_proof =
+        if seen.has_server_data_to_lose() { account_for_servers(seen) } else { check_loss(seen, settings) };
+    let knows_own_etcd_revision = seen.has_server_data_to_lose() && seen.heal.own.revision.is_some();
     let newer_backup = if knows_own_etcd_revision { find_newer_backup(seen) } else { None };
     let progress = match (loss_proof, &seen.heal.instances.failure, newer_backup) {
         (Err(Doubt::MayExist(_)), Some(cause), _) => {

@@ -151,7 +151,7 @@ pub(super) fn list_gone_servers(seen: &Observed) -> BTreeSet<String> {
 pub(super) fn account_for_servers(seen: &Observed) -> Result<(), Doubt> {
     heartbeat(seen).ok_or(Doubt::NoHeartbeat)?;
     let roster = stored_roster(seen).ok_or(Doubt::NoRoster)?;
-    check_lineage(seen)?;
+    check_no_restored_copy(seen)?;
     if let Some(claim) = find_unidentified_server(seen, roster) {
         return Err(Doubt::Unidentified(claim.name.clone()));
     }
@@ -170,7 +170,7 @@ pub(super) fn account_for_servers(seen: &Observed) -> Result<(), Doubt> {
 }
 
 /// Fails if the store also has backups of a restored copy, because only an operator knows which cluster to keep.
-fn check_lineage(seen: &Observed) -> Result<(), Doubt> {
+fn check_no_restored_copy(seen: &Observed) -> Result<(), Doubt> {
     let Some(store) = store(seen) else { return Ok(()) };
     let copy = store.list_rivals().find(|rival| Some(&rival.ca) == store.ca());
     copy.map_or(Ok(()), |copy| Err(Doubt::RestoredCopy(copy.id.clone())))
@@ -192,7 +192,7 @@ pub(super) fn check_loss(seen: &Observed, settings: &Settings) -> Result<(), Dou
         return Err(Doubt::Paused);
     }
     if !needs_proof(seen, settings) {
-        check_lineage(seen)?;
+        check_no_restored_copy(seen)?;
         check_silence(seen, UNPROVEN_SILENCE)?;
         // Count only the silence that this machine has watched, because after a shared outage the servers may be
         // booting.

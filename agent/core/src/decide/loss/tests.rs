@@ -293,7 +293,7 @@ fn a_nominee_changes_to_a_newer_copy_and_passes_over_damaged_backups() {
     changes_to(&mut seen, "b6");
 
     heal_of(&mut seen).restore.reset = ResetSeen::Failed("it is damaged".into(), None);
-    heal_of(&mut seen).restore.damaged = ["b5".to_owned(), "b6".to_owned()].into();
+    heal_of(&mut seen).restore.damaged_backups = ["b5".to_owned(), "b6".to_owned()].into();
     assert!(changes_to(&mut seen, "b4").ends_with("damaged ones: b5, b6"));
 }
 
@@ -520,7 +520,7 @@ fn no_empty_cluster_replaces_a_line_whose_backups_are_all_damaged() {
     let mut ours = settings(&[]);
     ours.backups.store = Some(restoring_store());
     let damage_all = |seen: &mut Observed| {
-        heal_of(seen).restore.damaged = ["b4".to_owned(), "b5".to_owned()].into();
+        heal_of(seen).restore.damaged_backups = ["b4".to_owned(), "b5".to_owned()].into();
     };
 
     let mut newcomer = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);

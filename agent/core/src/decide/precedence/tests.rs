@@ -192,7 +192,7 @@ fn the_original_stays_outranked_through_a_reboot_on_either_side_but_not_through_
 
     let mut rebooted = seen.clone();
     view(&mut rebooted).peers.clear();
-    rebooted.watch.started = rebooted.now;
+    rebooted.watch.muster_started_at = rebooted.now;
     settle(&mut rebooted);
     assert!(is_outranked(&rebooted.record, &rebooted.peers));
 

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use super::lost::{find_newest_voter, lost};
-use super::{begin_recovery, heard, is_member, new_decision, own_witness, peer_witnesses};
+use super::lost::{check_quorum_lost, find_newest_voter};
+use super::{begin_recovery, heard, is_server_of_cluster, new_decision, own_witness, peer_witnesses};
 use crate::config::{HealingMode, Settings};
 use crate::decide::admission::{Operation, admit_now};
 use crate::decide::loss;
@@ -42,7 +42,7 @@ pub(super) fn recover_on_proof(
     let gone_voters = terminated.iter().chain(unrecorded_voters).cloned().collect();
     let accepts_return = false;
     let mut given_up_voters =
-        lost(&own, &voters, &other_witnesses, &gone_voters, accepts_return).ok()?.silent;
+        check_quorum_lost(&own, &voters, &other_witnesses, &gone_voters, accepts_return).ok()?.silent;
     given_up_voters.retain(|name| terminated.contains(name));
 
     let has_newest_data = find_newest_voter(&own, &voters, &other_witnesses)?.name == own.name;
@@ -76,7 +76,7 @@ fn has_current_data(seen: &Observed, certificate: &Certificate) -> bool {
         seen.heal.instances.own.as_ref().is_some_and(|instance| roster.servers.contains_key(instance));
     let recovery = recovery_number(seen.record.recovery.as_ref());
 
-    is_member(seen, certificate)
+    is_server_of_cluster(seen, certificate)
         && seen.k3s.server_data.yes().is_some()
         && is_listed
         && loss::find_newer_backup(seen).is_none()
@@ -89,7 +89,7 @@ fn has_current_data(seen: &Observed, certificate: &Certificate) -> bool {
 /// Why the survivor must not reset etcd yet, or at all. Before the other servers moved their data aside, they may
 /// have written a roster without the survivor. Machines that cannot reach the survivor would then consider every
 /// server lost, and restore a backup as a second cluster.
-pub(super) fn find_roster_doubt(seen: &Observed) -> Option<Why> {
+pub(super) fn find_roster_obstacle(seen: &Observed) -> Option<Why> {
     if seen.record.last_given_up()?.awaited.is_empty() {
         return None;
     }

@@ -95,7 +95,7 @@ fn drop_unproven_decision(seen: &Observed, certificate: &Certificate) -> Option<
     };
     let survivor_denies = accepted.signature.is_empty() && voting_servers(seen, certificate).any(is_denial);
     let is_trusted = !survivor_denies && knew_survivor_as_voter(&seen.record, certificate, accepted);
-    if seen.holds_data() || is_trusted {
+    if seen.has_server_data_to_lose() || is_trusted {
         return None;
     }
     let voters_decisions = voting_servers(seen, certificate).map(|claim| claim.recovery.as_ref());
@@ -111,7 +111,10 @@ fn drop_unproven_decision(seen: &Observed, certificate: &Certificate) -> Option<
 
 /// Acts on the announced decisions. Returns a plan, a note on why a decision is not accepted, or `None` if there
 /// is nothing to do.
-pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
+pub(in crate::decide) fn judge_announced_recoveries(
+    seen: &Observed,
+    certificate: &Certificate,
+) -> Option<RuleResult> {
     if let Some(plan) = drop_unproven_decision(seen, certificate).or_else(|| add_signature(seen, certificate))
     {
         return RuleResult::plan(plan);
@@ -194,7 +197,7 @@ fn pick_winner<'a>(
 /// How far a decision has come, judged by the ledger and the live machines that announce it.
 fn find_stage(seen: &Observed, certificate: &Certificate, recovery: &Recovery) -> RecoveryStage {
     let record = &seen.record;
-    if seen.holds_data()
+    if seen.has_server_data_to_lose()
         && record.recovery.as_ref().is_some_and(|accepted| accepted.is_same_decision(recovery))
     {
         return if is_before_etcd_reset(seen) { RecoveryStage::Decided } else { RecoveryStage::Serves };
@@ -221,7 +224,7 @@ fn is_before_etcd_reset(seen: &Observed) -> bool {
 /// else proves the decision to a returning server.
 fn add_signature(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     let accepted = seen.record.recovery.as_ref().filter(|accepted| accepted.signature.is_empty())?;
-    let heard = seen.of_cluster(certificate).filter_map(|(claim, _)| claim.recovery.as_ref());
+    let heard = seen.claims_in_cluster(certificate).filter_map(|(claim, _)| claim.recovery.as_ref());
     let mut same = heard.filter(|heard| heard.is_same_decision(accepted) && heard.keeps == accepted.keeps);
     let signed = same.find(|heard| is_signed(heard, &seen.record.cluster))?;
     let detail = format!("recovery {}: {} survives, and has signed that", signed.number, signed.name);
@@ -255,7 +258,7 @@ fn check_trust(seen: &Observed, certificate: &Certificate, announced: &Announced
     let fold_advice =
         format!("nothing is changed; if it is true: muster fold --into {name} --yes, once {name} serves");
     // A server whose data is gone has as little to lose as one that never had any.
-    if seen.holds_data() && !seen.k3s.server_data.is_absent() {
+    if seen.has_server_data_to_lose() && !seen.k3s.server_data.is_absent() {
         if !signed && !from_survivor {
             return reject(&unsigned_cause, &fold_advice);
         }
@@ -357,13 +360,13 @@ fn park_if_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     // The survivor's cluster stops the etcd of a removed member while k3s keeps running. So use the last
     // known state.
     let was_removed = seen.k3s.voter.is_unknown() && seen.k3s.has_fault(Rule::K3sRemoved);
-    let voted_until_removal = was_removed && seen.watch.voted;
+    let voted_until_removal = was_removed && seen.watch.was_etcd_voter;
     let voted_before = !recovery.keeps && (was_recorded || voted_until_removal);
     match &seen.k3s.voter {
         // There are two clusters, which is reported below.
         _ if votes_now || voted_before => {}
         Known::Yes(_) | Known::Absent => return None,
-        Known::Unknown(_) if was_removed && !seen.watch.voted => return None,
+        Known::Unknown(_) if was_removed && !seen.watch.was_etcd_voter => return None,
         Known::Unknown(unread) => {
             let detail = format!(
                 "{name} recovered the cluster (recovery {}), and Muster cannot tell whether this server's \

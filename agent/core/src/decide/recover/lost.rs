@@ -81,7 +81,7 @@ impl Witness {
 }
 
 /// Voters whose address has changed, as (old, new). etcd still uses the old address.
-pub fn find_moved_voters<'a>(
+pub fn find_readdressed_voters<'a>(
     own: &'a Witness,
     voters: &BTreeMap<String, IpAddr>,
     others: &'a [Witness],
@@ -204,11 +204,12 @@ impl RecoveryPreview {
         let all_destroyed = voters.keys().cloned().collect();
         let may_return = true;
         let Lost { silent, living } =
-            lost(own, voters, others, &all_destroyed, may_return).unwrap_or_default();
-        let moved =
-            find_moved_voters(own, voters, others).into_iter().map(|(name, both)| (name.to_owned(), both));
+            check_quorum_lost(own, voters, others, &all_destroyed, may_return).unwrap_or_default();
+        let moved = find_readdressed_voters(own, voters, others)
+            .into_iter()
+            .map(|(name, both)| (name.to_owned(), both));
         Self {
-            against: lost(own, voters, others, &BTreeSet::new(), false).err(),
+            against: check_quorum_lost(own, voters, others, &BTreeSet::new(), false).err(),
             silent,
             living,
             moved: moved.collect(),
@@ -232,7 +233,7 @@ impl RecoveryPreview {
 
 /// Checks that the quorum is lost and that this server may be the survivor. Returns the voters to give up.
 /// `destroyed` and `may_return` are the operator's declarations in [`RecoverRequest`].
-pub fn lost(
+pub fn check_quorum_lost(
     own: &Witness,
     voters: &BTreeMap<String, IpAddr>,
     others: &[Witness],
@@ -248,7 +249,7 @@ pub fn lost(
     if own.never_votes_again {
         return Err(NotLost::Removed);
     }
-    let moved = find_moved_voters(own, voters, others);
+    let moved = find_readdressed_voters(own, voters, others);
     // A list of fewer than two voters cannot explain a lost quorum, so it is taken as incomplete. The exception is a
     // sole voter whose address has changed: it has everything that was ever acknowledged.
     let is_moved_sole_voter = voters.len() == 1 && moved.contains_key(own.name.as_str());
@@ -417,7 +418,7 @@ mod tests {
         ];
         for (listed, own_word, others, destroyed, about, may_return, wanted) in cases {
             let (own, others) = (own(own_word), witnesses(others));
-            let found = lost(&own, &voters(listed), &others, &names(destroyed), *may_return);
+            let found = check_quorum_lost(&own, &voters(listed), &others, &names(destroyed), *may_return);
             assert_eq!(found, *wanted, "{about}");
             let outlook = RecoveryPreview::of(&own, &voters(listed), &others);
             assert_eq!(outlook.against(&names(destroyed), *may_return), found.err(), "{about}");
@@ -442,7 +443,7 @@ mod tests {
             let own = witness(0, true, own_moved, own_log);
             let witnesses: Vec<Witness> =
                 others.iter().enumerate().map(|(n, (live, moved, end))| witness(n + 1, *live, *moved, *end)).collect();
-            let found = lost(&own, &voters, &witnesses, &all, may_return);
+            let found = check_quorum_lost(&own, &voters, &witnesses, &all, may_return);
             let startable =
                 usize::from(!own_moved) + others.iter().filter(|(live, moved, _)| *live && !moved).count();
             let newest = others.iter().all(|(live, _, end)| !live || *end <= own_log);

@@ -25,7 +25,7 @@ use super::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, commits, waits};
 use super::rules::RuleResult;
 use super::view::{has_begun_joining, has_data_in_use};
 pub use lost::{FoldRequest, RecoverRequest, RecoveryPreview, ResetSeen};
-use lost::{Lost, NotLost, Witness, find_moved_voters, find_newest_voter, lost};
+use lost::{Lost, NotLost, Witness, check_quorum_lost, find_newest_voter, find_readdressed_voters};
 
 use crate::config::Settings;
 use crate::decide::admission::{Operation, admit_now};
@@ -49,7 +49,7 @@ const URGENT: &[RecoveryRule] = &[
     |seen, certificate| fold::decide(seen, certificate).filter(RuleResult::is_plan),
     keep_cluster_on_request,
     // Follow a recovery that another machine announces.
-    |seen, certificate| heard::judge(seen, certificate).filter(RuleResult::is_plan),
+    |seen, certificate| heard::judge_announced_recoveries(seen, certificate).filter(RuleResult::is_plan),
     // A plan for `muster fold` was taken above, so this can only return a refusal.
     fold::decide,
 ];
@@ -60,9 +60,9 @@ const RECOVERING: &[RecoveryRule] = &[
     recover_on_request,
     recover_readdressed_only_voter,
     // A plan of `judge` was taken in `URGENT`, so the remaining rules only return notes.
-    heard::judge,
+    heard::judge_announced_recoveries,
     heard::report_dispute,
-    |seen, _| seen.heal.requests.unread.clone().map(RuleResult::Note),
+    |seen, _| seen.heal.requests.unreadable_request.clone().map(RuleResult::Note),
 ];
 
 pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
@@ -88,14 +88,15 @@ fn request(seen: &Observed) -> Option<&RecoverRequest> {
 
 /// The outlook for a recovery by this server now; `None` if this machine is not a server of the cluster.
 pub fn preview_recovery(seen: &Observed) -> Option<RecoveryPreview> {
-    let certificate = seen.record.certificate.as_ref().filter(|certificate| is_member(seen, certificate))?;
+    let certificate =
+        seen.record.certificate.as_ref().filter(|certificate| is_server_of_cluster(seen, certificate))?;
     if seen.k3s.votes() {
         return Some(RecoveryPreview { against: Some(NotLost::OwnVotes), ..RecoveryPreview::default() });
     }
     Some(RecoveryPreview::of(&own_witness(seen), &seen.voters(), &peer_witnesses(seen, certificate)))
 }
 
-fn is_member(seen: &Observed, certificate: &Certificate) -> bool {
+fn is_server_of_cluster(seen: &Observed, certificate: &Certificate) -> bool {
     matches!(&seen.record.data, Data::Member { role: Role::Server, cluster } if *cluster == certificate.cluster_id)
 }
 
@@ -130,7 +131,7 @@ fn new_decision(seen: &Observed, certificate: &Certificate, reason: &str) -> Rec
 /// keeps the cluster that serves here, and voids that recovery, so that no machine gives up data for it.
 fn keep_cluster_on_request(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let request = request(seen)?;
-    if !is_member(seen, certificate) || !seen.k3s.votes() {
+    if !is_server_of_cluster(seen, certificate) || !seen.k3s.votes() {
         return None;
     }
     // An order to go back to a backup overrules the other decision by itself.
@@ -156,7 +157,7 @@ fn keep_cluster_on_request(seen: &Observed, certificate: &Certificate) -> Option
 fn has_other_server(seen: &Observed, certificate: &Certificate) -> bool {
     let shares =
         |claim: &Claim| claim.role == Role::Server && (has_data_in_use(claim) || has_begun_joining(claim));
-    seen.of_cluster(certificate).any(|(claim, _)| shares(claim))
+    seen.claims_in_cluster(certificate).any(|(claim, _)| shares(claim))
 }
 
 /// Probes this machine's old address, `old_address`, and parks if the cluster still serves there: this machine may be a
@@ -195,19 +196,20 @@ pub(super) fn check_for_copy(
 fn recover_readdressed_only_voter(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let voters = &*seen.voters();
     let is_only_voter =
-        voters.len() == 1 && is_member(seen, certificate) && seen.k3s.server_data.yes().is_some();
-    let has_listened = seen.age(seen.watch.started) >= LISTEN_PERIOD;
+        voters.len() == 1 && is_server_of_cluster(seen, certificate) && seen.k3s.server_data.yes().is_some();
+    let has_listened = seen.age(seen.watch.muster_started_at) >= LISTEN_PERIOD;
     let is_only_server = is_only_voter && has_listened && !has_other_server(seen, certificate);
     // An etcd at a new address cannot take part in its cluster, just as a removed member cannot.
     if !is_only_server || !seen.seems_removed() {
         return None;
     }
     let (own, others) = (own_witness(seen), peer_witnesses(seen, certificate));
-    let (old_address, new_address) = *find_moved_voters(&own, voters, &others).get(own.name.as_str())?;
+    let (old_address, new_address) =
+        *find_readdressed_voters(&own, voters, &others).get(own.name.as_str())?;
     // The check that the quorum is lost must pass without any declaration by an operator.
     let destroyed = Default::default();
     let may_return = false;
-    lost(&own, voters, &others, &destroyed, may_return).ok()?;
+    check_quorum_lost(&own, voters, &others, &destroyed, may_return).ok()?;
     if let Err(refusal) = admit_now(seen, Operation::Recover) {
         return refused(refusal.to_string());
     }
@@ -225,7 +227,7 @@ fn recover_on_request(seen: &Observed, certificate: &Certificate) -> Option<Rule
     if let Some(refusal) = refuse_other_survivor(seen, request) {
         return Some(refusal);
     }
-    if !is_member(seen, certificate) || seen.k3s.server_data.yes().is_none() {
+    if !is_server_of_cluster(seen, certificate) || seen.k3s.server_data.yes().is_none() {
         return refused("this machine holds no data of a server that was a member".to_owned());
     }
     if let Err(refusal) = admit_now(seen, Operation::Recover) {
@@ -240,11 +242,11 @@ fn recover_on_request(seen: &Observed, certificate: &Certificate) -> Option<Rule
     }
     let (own, others) = (own_witness(seen), peer_witnesses(seen, certificate));
     let Lost { silent, living } =
-        match lost(&own, &seen.voters(), &others, &request.destroyed, request.may_return) {
+        match check_quorum_lost(&own, &seen.voters(), &others, &request.destroyed, request.may_return) {
             Ok(lost) => lost,
             Err(reason) => return refused(reason.to_string()),
         };
-    if seen.age(seen.watch.started) < LISTEN_PERIOD {
+    if seen.age(seen.watch.muster_started_at) < LISTEN_PERIOD {
         let next = format!("continues when Muster has listened for {} s", LISTEN_PERIOD.as_secs());
         let detail = "it is not known yet which servers are silent";
         return RuleResult::note(Why::new(Rule::RecoveryWaitsForGossip, detail, next));
@@ -298,7 +300,7 @@ fn own_witness(seen: &Observed) -> Witness {
 }
 
 fn peer_witnesses(seen: &Observed, certificate: &Certificate) -> Vec<Witness> {
-    seen.of_cluster(certificate)
+    seen.claims_in_cluster(certificate)
         .map(|(claim, live)| Witness {
             name: claim.name.clone(),
             address: claim.address,
@@ -318,7 +320,7 @@ pub(super) fn report_changed_addresses(seen: &Observed, certificate: &Certificat
     let own = own_witness(seen);
     let voters = &*seen.voters();
     let others = peer_witnesses(seen, certificate);
-    let moved = find_moved_voters(&own, voters, &others);
+    let moved = find_readdressed_voters(&own, voters, &others);
     // A voting server may still reach the others over its outgoing connections.
     let serves = others.iter().any(|other| other.live && other.votes) || own.votes;
     let unmoved_count = voters.len() - moved.len();

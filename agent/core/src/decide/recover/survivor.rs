@@ -77,11 +77,11 @@ fn plan_recovery_step(
     }
     // The store's list of servers (the roster) may lack this one. Others could then restore a second cluster.
     if step == RecoveryStep::Fencing
-        && let Some(why) = super::automatic::find_roster_doubt(seen)
+        && let Some(why) = super::automatic::find_roster_obstacle(seen)
     {
         return waits(Phase::Degraded, why, WAITING_TICK);
     }
-    if !has_reset_begun && seen.age(seen.watch.started) < LISTEN_PERIOD {
+    if !has_reset_begun && seen.age(seen.watch.muster_started_at) < LISTEN_PERIOD {
         let why = describe_step(1, "listening for other servers first");
         return waits(Phase::Degraded, why, WAITING_TICK);
     }
@@ -157,7 +157,7 @@ fn start_as_only_member(
 fn advise_on_fence(seen: &Observed, certificate: &Certificate) -> String {
     let backup = seen.record.recovery.as_ref().and_then(|recovery| recovery.restores.as_ref());
     let servers_outside_recovery =
-        seen.live_in(certificate).filter(|claim| claim.could_vote() && !seen.is_current(claim));
+        seen.live_in(certificate).filter(|claim| claim.could_vote() && !seen.knows_current_recovery(claim));
     // Prefer a known voter, because this server accepts a new recovery only from such a machine.
     let server = servers_outside_recovery.max_by_key(|claim| seen.record.voters.contains_key(&claim.name));
 

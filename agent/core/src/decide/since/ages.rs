@@ -25,7 +25,7 @@ pub struct Since {
     /// them.
     pub abandoned: BTreeMap<String, Instant>,
     /// Since when there are too many or too few servers.
-    pub wrong_count: Option<Instant>,
+    pub wrong_server_count: Option<Instant>,
     /// Since when this machine, which should leave, cannot read its own Node.
     pub own_node_unreadable: Option<Instant>,
     /// Since when this machine has no Node, or, for a server on an external database, no Node with a server's role.
@@ -56,7 +56,7 @@ pub struct DepartureTimer {
     pub deadline: Option<Instant>,
     /// Whether an autoscaling lifecycle hook keeps the machine running. It then has no deadline, and may take up to
     /// `HOOK_PERIOD` to leave.
-    pub is_held: bool,
+    pub is_held_by_hook: bool,
     /// Whether its shutdown has begun.
     pub is_powering_off: bool,
     /// When a machine was last seen that could replace this one.

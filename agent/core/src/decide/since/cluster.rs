@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use super::{track_each, track_since};
 use crate::decide::change::{expired, has_unproven_release};
-use crate::decide::hand_over::has_survivor;
+use crate::decide::hand_over::has_other_possible_server;
 use crate::decide::heal::quorum::{has_member, voters};
 use crate::decide::heal::{
-    HealSeen, LeaveRequest, Order, OwnServer, Verdict, judge, keeps_place, list_joining_servers, notice,
-    strangers,
+    HealSeen, LeaveRequest, Order, OwnServer, Verdict, judge, list_joining_servers, list_unlisted_voters,
+    notice, still_counts_as_joining,
 };
 use crate::decide::observed::Observed;
 use crate::decide::since::ages::Since;
@@ -29,7 +29,7 @@ const LONGEST_TICK: Duration = Duration::from_secs(15);
 /// server label. A Node gets that label together with its machine's ID, so the ID without the label means a removal.
 fn has_lost_server_label(seen: &Observed, heal: &HealSeen) -> bool {
     seen.datastore() == Datastore::Database
-        && heal.own.marked.yes() == Some(&seen.node.id)
+        && heal.own.node_identity.yes() == Some(&seen.node.id)
         && seen.k3s.members.yes().is_some_and(|members| !has_member(members, &seen.node.name))
 }
 
@@ -50,7 +50,7 @@ impl Since {
             let deleting_uids = nodes.iter().filter(|node| node.deleting).map(|node| node.uid.clone());
             track_each(&mut self.deleting, now, deleting_uids);
             // The Nodes whose volumes Muster has released, because their machines are gone.
-            let freed = nodes.iter().filter(|node| node.held.freed).map(|node| node.uid.clone());
+            let freed = nodes.iter().filter(|node| node.volume_state.is_freed).map(|node| node.uid.clone());
             track_each(&mut self.freed, now, freed);
         }
         self.departure.update(seen, &heal.requests);
@@ -65,7 +65,7 @@ impl Since {
         if let Some(certificate) = &seen.record.certificate {
             let recovery = recovery_number(seen.record.recovery.as_ref());
             let unlisted_voters =
-                members.map(|list| strangers(list, peers, &certificate.cluster_id, recovery));
+                members.map(|list| list_unlisted_voters(list, peers, &certificate.cluster_id, recovery));
             self.update_unlisted_voters(now, unlisted_voters);
             if let (Some(members), Known::Yes(nodes)) = (members, &heal.nodes) {
                 let own = OwnServer { id: &seen.node.id, name: &seen.node.name };
@@ -73,7 +73,7 @@ impl Since {
                 let promoted_nodes = nodes.iter().filter(|node| node.order == Some(Order::Server));
 
                 // A joining server that falls silent may be rebooting, so it still counts during `grace`.
-                let still_counts = |peer: &Peer| keeps_place(peer, &self.silent, now, grace);
+                let still_counts = |peer: &Peer| still_counts_as_joining(peer, &self.silent, now, grace);
                 let unlisted_joiners = list_joining_servers(seen, certificate, members, still_counts);
                 let joining: BTreeSet<&str> = promoted_nodes
                     .map(|node| node.name.as_str())
@@ -82,7 +82,7 @@ impl Since {
                 let voters = voters(members).count();
                 let verdict_by_name = judged.iter().map(|server| (server.name.as_str(), server.verdict));
                 self.update_verdicts(now, verdict_by_name, joining, Some(voters.cmp(&wanted_servers)));
-                heal.judged = Some(judged);
+                heal.server_verdicts = Some(judged);
             }
         }
         // If this server fails, too, the cause may be common to all, so the others' grace period starts again.
@@ -110,9 +110,11 @@ impl Since {
         let notice_age = if seen.record.data == Data::None { Duration::MAX } else { seen.now - since };
         let may_leave = match &seen.record.certificate {
             // Muster's lifecycle hook delays this termination, so the cloud's API has confirmed the notice.
-            Some(_) if seen.discovery.group.hook_holds => notice::await_delay(notice, notice_age),
+            Some(_) if seen.discovery.group.is_held_by_termination_hook => {
+                notice::await_delay(notice, notice_age)
+            }
             // A server loses nothing by a false alarm if another machine keeps the cluster running.
-            Some(_) if seen.record.is_member_server() && has_survivor(seen) => {
+            Some(_) if seen.record.is_member_server() && has_other_possible_server(seen) => {
                 notice::await_delay(notice, notice_age)
             }
             // Wait, and also rule out a false alarm.
@@ -154,9 +156,9 @@ impl Since {
             // Restart the timer when "too few" turns into "too many", or the reverse.
             if self.too_many != order.is_gt() {
                 self.too_many = order.is_gt();
-                self.wrong_count = None;
+                self.wrong_server_count = None;
             }
-            track_since(&mut self.wrong_count, now, order.is_ne());
+            track_since(&mut self.wrong_server_count, now, order.is_ne());
         }
     }
 
@@ -240,7 +242,7 @@ mod tests {
         let mut look = |now, verdict, wrong_count| {
             watch.update_verdicts(at(now), [("a", verdict)], [], wrong_count);
             let seen = HealSeen { since: watch.clone(), ..HealSeen::default() };
-            (seen.since.verdicts["a"].1, seen.since.wrong_count)
+            (seen.since.verdicts["a"].1, seen.since.wrong_server_count)
         };
         assert_eq!(look(1, Verdict::Dead, Some(Ordering::Less)), (at(1), Some(at(1))));
         assert_eq!(look(5, Verdict::Dead, None), (at(1), Some(at(1))));

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use crate::decide::heal::quorum::has_member;
-use crate::decide::heal::{HealSeen, is_missed};
+use crate::decide::heal::{HealSeen, counts_as_gone_without_node};
 use crate::decide::observed::Observed;
 use crate::gossip::{Peer, PeerView};
 use crate::ledger::Record;
@@ -48,7 +48,7 @@ impl Departures {
             let was_silent_at_census =
                 heal.since.silent.get(&claim.owner).is_some_and(|since| *since < census.taken);
             was_silent_at_census
-                && is_missed(heal, peer)
+                && counts_as_gone_without_node(heal, peer)
                 && !census.names.contains(&claim.name)
                 && !has_member(members, &claim.name)
         };

@@ -25,7 +25,8 @@ pub struct Watcher {
 
 impl Watcher {
     pub fn new(now: Instant) -> Self {
-        let watch = Watch { peers_stable_since: now, nominee_since: now, started: now, ..Watch::default() };
+        let watch =
+            Watch { peers_stable_since: now, nominee_since: now, muster_started_at: now, ..Watch::default() };
         Self { watch, last_tick_at: now, ..Self::default() }
     }
 
@@ -49,7 +50,7 @@ impl Watcher {
         // Count the time without a vote only once etcd has a log: k3s may first wait long to be added as a member.
         let voteless = running && wal.yes().is_some() && !k3s.votes();
         track_since(&mut self.watch.voteless_since, now, voteless);
-        self.watch.voted = k3s.voter.yes().copied().unwrap_or(self.watch.voted);
+        self.watch.was_etcd_voter = k3s.voter.yes().copied().unwrap_or(self.watch.was_etcd_voter);
         self.count_time_trying(now, view, record, k3s);
         self.progress.update(&mut self.watch, now, view, record, k3s);
         let live_eligible_peers =
@@ -95,7 +96,7 @@ impl Watcher {
                 }
             }
             // Discards are numbered. If `gave_up` has this one's number, the machine is giving up becoming a server.
-            Data::Discarding { .. } if record.gave_up == Some(record.next_discarded()) => {
+            Data::Discarding { .. } if record.gave_up == Some(record.next_discard_number()) => {
                 self.watch.gave_up_at = Some(now);
             }
             Data::Discarding { .. } | Data::None => {}
@@ -143,7 +144,7 @@ mod tests {
         ] {
             seen.voter = voter.clone();
             let watch = watcher.update(Instant::from_secs(1), &view, &record, &seen, &Known::Yes(()), 0);
-            assert_eq!(watch.voted, voted, "{voter:?}");
+            assert_eq!(watch.was_etcd_voter, voted, "{voter:?}");
         }
     }
 

@@ -88,7 +88,7 @@ impl Progress {
             self.copying = DatabaseCopying::default();
         } else if self.copying.detect_progress(&k3s.damage) {
             // Restart the timers that are running, because k3s is slow, not hung.
-            watch.loaded_at = Some(now);
+            watch.etcd_load_progressed_at = Some(now);
             watch.hung_since = watch.hung_since.and(Some(now));
             watch.not_serving_since = watch.not_serving_since.and(Some(now));
         }

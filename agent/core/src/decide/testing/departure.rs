@@ -58,7 +58,7 @@ impl Cluster {
     /// Its group's hook holds it, and the notice has just become a request to leave.
     pub fn under_hook() -> Self {
         let mut cluster = Self::leaving(LeaveRequest::new("replaced by the notice"));
-        cluster.seen.discovery.group.hook_holds = true;
+        cluster.seen.discovery.group.is_held_by_termination_hook = true;
         heal_of(&mut cluster.seen).requests.notice = Some("it ends".to_owned());
         cluster.plan_after(12);
         cluster

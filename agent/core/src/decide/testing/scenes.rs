@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::Settings;
-use crate::decide::heal::{HealSeen, Held, Holder, NodeSeen, OwnSeen, Reach};
+use crate::decide::heal::{HealSeen, LeaseHolder, NodeSeen, OwnSeen, Reach, VolumeState};
 use crate::decide::pause::PauseSeen;
 use crate::decide::{
     Binary, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Observed, Plan, Since, UnitSeen, Watch,
@@ -69,9 +69,9 @@ pub fn alone(settings: &Settings) -> Observed {
         permission: crate::founding::PermissionSeen::default(),
         host: HostSeen { prepared: true, ..HostSeen::default() },
         peers: PeerView::default().into(),
-        shared: Arc::new(settings.parameters().into()),
+        shared_parameters: Arc::new(settings.parameters().into()),
         watch: Watch {
-            started: Instant::from_secs(40),
+            muster_started_at: Instant::from_secs(40),
             peers_stable_since: Instant::from_secs(40),
             ..Watch::default()
         },
@@ -159,7 +159,7 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     let (mut seen, mut heal) = (seen.clone(), (*seen.heal).clone());
     derive_condition(&mut seen);
     Since::default().update(&seen, &mut heal, settings.servers, settings.healing.grace);
-    heal_of(&mut seen).judged = heal.judged;
+    heal_of(&mut seen).server_verdicts = heal.server_verdicts;
     crate::decide::decide(&seen, settings)
 }
 
@@ -184,13 +184,13 @@ pub fn healer(ours: &Settings) -> (Observed, Arc<Certificate>) {
     }
     seen.k3s.members = Known::Yes((1..=3).map(etcd_voter).collect());
     *heal_of(&mut seen) = HealSeen {
-        lease: Known::Yes(Holder {
+        lease: Known::Yes(LeaseHolder {
             id: id(1).as_str().into(),
             until: Some(seen.now + Duration::from_secs(5)),
         }),
         nodes: Known::Yes((1..=3).map(node).collect()),
         reach: [2, 3].map(|n| (address(n), Reach::Serves)).into(),
-        own: OwnSeen { marked: Known::Yes(id(1)), ..Default::default() },
+        own: OwnSeen { node_identity: Known::Yes(id(1)), ..Default::default() },
         ..HealSeen::default()
     };
     (seen, born)
@@ -209,7 +209,7 @@ pub fn node(n: u8) -> NodeSeen {
         server: true,
         deleting: false,
         addresses: vec![address(n)],
-        held: Held::default(),
+        volume_state: VolumeState::default(),
     }
 }
 

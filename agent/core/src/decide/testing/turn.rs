@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::scenes::{decide, heal_of, healer, hears, pause, server, view};
 use crate::config::testing::settings;
-use crate::decide::heal::{Holder, NodeSeen};
+use crate::decide::heal::{LeaseHolder, NodeSeen};
 use crate::decide::{Act, Observed};
 use crate::founding::testing::id;
 use crate::gossip::Claim;
@@ -20,7 +20,7 @@ pub fn in_its_turn() -> Observed {
         hears(&mut seen, server(number, &born, &ours), &ours);
     }
     let until = Some(seen.now + Duration::from_secs(5));
-    heal_of(&mut seen).turn = Known::Yes(Holder { id: id(1).as_str().into(), until });
+    heal_of(&mut seen).turn = Known::Yes(LeaseHolder { id: id(1).as_str().into(), until });
     seen
 }
 

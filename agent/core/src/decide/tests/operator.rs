@@ -173,7 +173,7 @@ fn a_new_machine_waits_two_minutes_for_a_configured_disk() {
     let (mut seen, _) = certified(&ours);
     seen.k3s.missing_mount = unmounted(false);
     for (seconds, waits) in [(119, true), (120, false)] {
-        seen.now = seen.watch.started + Duration::from_secs(seconds);
+        seen.now = seen.watch.muster_started_at + Duration::from_secs(seconds);
         assert_eq!(rule(&decide(&seen, &ours)) == "mount-missing", waits);
     }
 }

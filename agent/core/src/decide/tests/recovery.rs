@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::decide::heal::{Held, NodeSeen};
+use crate::decide::heal::{NodeSeen, VolumeState};
 use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
 use crate::gossip::{NoVote, recovery_signature};
 use crate::identity::NodeKey;
@@ -106,7 +106,7 @@ fn a_request_is_carried_out_only_while_the_quorum_is_lost() {
             heal_of(seen).requests.recover.as_mut().unwrap().destroyed.remove("node2");
         }),
         ("recovery-refused", false, |seen, _| seen.k3s.server_data = Known::unknown("data", "I/O error")),
-        ("recovery-waits-for-gossip", false, |seen, _| seen.watch.started = Instant::from_secs(99)),
+        ("recovery-waits-for-gossip", false, |seen, _| seen.watch.muster_started_at = Instant::from_secs(99)),
     ];
     for (wanted, done, change) in cases {
         let mut seen = stranded(&ours);
@@ -282,7 +282,7 @@ fn an_etcd_that_the_survivor_removed_has_no_quorum_unless_it_voted() {
         seen.k3s.voter = Known::unknown("/db/info", "500");
         seen.k3s.faults =
             vec![crate::k3s::K3sFault::Logged(Rule::named(rule_of_k3s).unwrap(), "said by k3s".into())];
-        seen.watch.voted = voted;
+        seen.watch.was_etcd_voter = voted;
         announces(&mut seen, 2, recovery(1, 2), &ours);
         let plan = decide(&seen, &ours);
         assert_eq!(rule(&plan), wanted, "{rule_of_k3s} {voted}: {:?}", plan.why);
@@ -675,7 +675,7 @@ fn the_only_server_goes_on_by_itself_at_a_new_address() {
     assert_eq!(alone(&|seen| seen.ca_checks.clear()), "recovery-waits-for-gossip");
     assert_ne!(alone(&|seen| seen.node.address = address(1)), "recovering");
     assert_ne!(alone(&|seen| seen.k3s.faults.clear()), "recovering");
-    assert_ne!(alone(&|seen| seen.watch.started = Instant::from_secs(99)), "recovering");
+    assert_ne!(alone(&|seen| seen.watch.muster_started_at = Instant::from_secs(99)), "recovering");
     assert_ne!(alone(&|seen| seen.k3s.voter = Known::Yes(true)), "recovering");
     assert_ne!(alone(&|seen| hears(seen, server(2, &certificate(1), &ours), &ours)), "recovering");
 }
@@ -699,7 +699,7 @@ fn the_cluster_itself_says_whose_machine_a_voter_is() {
         server: true,
         deleting: false,
         addresses: vec![address(n)],
-        held: Held::default(),
+        volume_state: VolumeState::default(),
     };
     heal_of(&mut seen).nodes = Known::Yes(vec![node("node1", 1), node("node2", 2), node("node3", 3)]);
     hears(&mut seen, server(2, &certificate(1), &ours), &ours);
@@ -913,7 +913,7 @@ impl World {
         let ours = &self.ours;
         let mut seen = stranded(ours);
         seen.now = Instant::from_secs(self.now);
-        seen.watch.started = Instant::from_secs(self.started);
+        seen.watch.muster_started_at = Instant::from_secs(self.started);
         *record(&mut seen) = self.record.clone();
         view(&mut seen).peers.retain(|owner, _| *owner != id(2));
         // The other server receives the decision, starts discarding, and finishes, one step at a time.

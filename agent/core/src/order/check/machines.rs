@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::decide::change::turn_waits::too_few_servers;
+use crate::decide::change::turn_waits::advise_manual_reboot;
 use crate::gossip::Role;
 use crate::k3s::step::Release;
 use crate::status::{Status, StatusPeer};
@@ -39,7 +39,7 @@ fn find_reboot_obstacle(machines: &[StatusPeer], node: &str, boot_id: Option<&st
         [_, _, ..] => Some("several machines have this name"),
         [machine] if !matches!(machine.role, Role::Server | Role::Agent) => Some("it is not a member"),
         [_] if boot_id.is_none() => Some("its kubelet has not reported yet"),
-        [machine] => too_few_servers(machine.role, servers),
+        [machine] => advise_manual_reboot(machine.role, servers),
     }
 }
 

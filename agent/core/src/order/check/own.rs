@@ -167,7 +167,7 @@ impl<'a> RecoverySource<'a> {
 
 /// Whether this server still votes, but disputes another server's recovery. `muster recover` here then only
 /// confirms that this side of the cluster is the one to keep.
-pub fn keeps_cluster(status: &Status) -> bool {
+pub fn disputes_recovery_as_voter(status: &Status) -> bool {
     let disputes = [Rule::RecoveryAgainstQuorum, Rule::RecoveryUnproven, Rule::RecoveryDisputed];
     status.k3s.voter == Some(true) && status.why.iter().any(|why| why.has_any_rule(&disputes))
 }

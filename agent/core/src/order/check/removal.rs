@@ -43,7 +43,7 @@ pub fn select_machine<'a>(known: &'a [StatusPeer], wanted: &str) -> Result<Optio
 pub fn plan(
     status: &Status,
     machine: Option<&StatusPeer>,
-    node: SilentNode<'_>,
+    node: NodeToRemove<'_>,
     addresses: &[String],
     record: &Record,
 ) -> Result<Removal, String> {
@@ -77,7 +77,7 @@ pub fn plan(
 
 /// The Node to remove, with the facts that decide whether it may be deleted while its Muster does not answer.
 #[derive(Debug, Clone, Copy)]
-pub struct SilentNode<'a> {
+pub struct NodeToRemove<'a> {
     pub name: &'a str,
     pub ready: &'a Known<NodeReady>,
     pub is_voter: bool,
@@ -94,7 +94,7 @@ pub fn sign_of_life(ready: &Known<NodeReady>, muster_answers: bool) -> Option<&'
     }
 }
 
-impl SilentNode<'_> {
+impl NodeToRemove<'_> {
     /// Whether the server with this ledger may delete the Node.
     pub fn admit_deletion(&self, record: &Record) -> Result<Admitted<to::DeleteNode>, Refusal> {
         admit_removal(record, self.find_objection().as_ref())

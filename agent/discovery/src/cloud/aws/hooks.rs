@@ -183,11 +183,12 @@ impl Aws {
         }
 
         seen.id.clone_from(&self.group_id);
-        seen.awaits_arrival = transition.awaits_arrival;
+        seen.is_held_by_launch_hook = transition.awaits_arrival;
         seen.due_consent.clone_from(&transition.due_consent);
-        seen.hook_holds = !is_reclaimed && transition.termination_held_until.is_some_and(|until| now < until);
+        seen.is_held_by_termination_hook =
+            !is_reclaimed && transition.termination_held_until.is_some_and(|until| now < until);
         seen.failure.clone_from(&transition.failure);
-        if seen.hook_holds && seen.failure.is_some() {
+        if seen.is_held_by_termination_hook && seen.failure.is_some() {
             let time_left = transition.termination_held_until.map(|until| until - now);
             seen.hook_expires_in = time_left.filter(|left| *left <= EXPIRY_WARNING_PERIOD);
         }

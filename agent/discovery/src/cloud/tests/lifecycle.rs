@@ -100,7 +100,7 @@ impl Instance {
 async fn the_launch_hook_gets_heartbeats_until_the_machine_has_arrived() {
     let mut instance = Instance::start("Pending:Wait", "InService").await;
     for second in [0, 10, 20, 30] {
-        assert!(instance.answer_at(second, COMING).await.awaits_arrival);
+        assert!(instance.answer_at(second, COMING).await.is_held_by_launch_hook);
     }
     assert_eq!(instance.take_answers(), vec![format!("{HEARTBEAT} muster-launch"); 2]);
 
@@ -121,11 +121,14 @@ async fn the_launch_hook_gets_heartbeats_until_the_machine_has_arrived() {
 #[tokio::test]
 async fn the_termination_hook_holds_the_machine_until_it_may_go() {
     let mut instance = Instance::start("InService", "Terminated").await;
-    assert!(!instance.answer_at(0, LEAVING).await.hook_holds, "the API does not confirm the notice");
+    assert!(
+        !instance.answer_at(0, LEAVING).await.is_held_by_termination_hook,
+        "the API does not confirm the notice"
+    );
 
     for (second, state) in [(10, "Terminating"), (20, "Terminating:Wait")] {
         lock(&instance.group).state = state;
-        assert!(instance.answer_at(second, LEAVING).await.hook_holds);
+        assert!(instance.answer_at(second, LEAVING).await.is_held_by_termination_hook);
     }
     instance.answer_at(21, LEFT).await;
     assert_eq!(instance.take_answers(), [HEARTBEAT, COMPLETE].map(|call| format!("{call} muster-terminate")));
@@ -148,16 +151,16 @@ async fn a_hold_ends_with_its_last_heartbeat_or_a_spot_notice() {
 
     lock(&instance.group).is_down = true;
     let seen = instance.answer_at(60, LEAVING).await;
-    assert!(seen.hook_holds);
+    assert!(seen.is_held_by_termination_hook);
     assert_eq!(seen.hook_expires_in, Some(Duration::from_secs(30)), "the machine must leave in time");
-    assert!(!instance.answer_at(90, LEAVING).await.hook_holds);
+    assert!(!instance.answer_at(90, LEAVING).await.is_held_by_termination_hook);
 
     lock(&instance.group).is_down = false;
-    assert!(instance.answer_at(120, LEAVING).await.hook_holds);
+    assert!(instance.answer_at(120, LEAVING).await.is_held_by_termination_hook);
 
     lock(&instance.group).has_spot_notice = true;
     let seen = instance.answer_at(121, LEAVING).await;
-    assert!(!seen.hook_holds);
+    assert!(!seen.is_held_by_termination_hook);
     assert_eq!(seen.notice_period, Some(Duration::from_secs(120)));
 
     instance.take_answers();
@@ -203,7 +206,7 @@ async fn a_member_leaves_before_it_returns_to_the_warm_pool() {
     assert!(instance.cloud.provider.own_instance(&api).await.unwrap().termination_notice.unwrap().is_some());
 
     let seen = instance.answer_at(0, LEAVING).await;
-    assert!(seen.in_warm_pool && seen.hook_holds);
+    assert!(seen.in_warm_pool && seen.is_held_by_termination_hook);
 
     instance.answer_at(1, LEFT).await;
     assert!(instance.take_answers().contains(&format!("{COMPLETE} muster-terminate")));
@@ -394,8 +397,8 @@ async fn aws_calls_work_against_moto() {
     for answers in [COMING, ARRIVED, LEAVING, LEFT] {
         let seen = answer_group_at(&mut cloud, answers, Instant::now()).await;
         assert_eq!(seen.failure, None);
-        assert_eq!(seen.awaits_arrival, answers == COMING);
-        assert_eq!(seen.hook_holds, answers.is_ending);
+        assert_eq!(seen.is_held_by_launch_hook, answers == COMING);
+        assert_eq!(seen.is_held_by_termination_hook, answers.is_ending);
     }
     assert_eq!(cloud.provider.is_gone(&api, instance).await, Ok(true));
 }

@@ -186,7 +186,7 @@ async fn questions_after_missing_machines_that_hang_or_fail_do_not_cost_the_list
 #[tokio::test(start_paused = true)]
 async fn a_settled_node_hears_of_its_end_within_ten_seconds_and_lists_each_minute() {
     let (mut cloud, script) = fake(InstanceFilter::Group);
-    assert_eq!(cloud.kind().pace.settled, Duration::from_secs(10));
+    assert_eq!(cloud.kind().pace.settled_pause, Duration::from_secs(10));
     script.lock().unwrap().own_instance = own_instance(None);
     script.lock().unwrap().list = listing(3, Ok(Some(9)));
     for n in 0..60 {

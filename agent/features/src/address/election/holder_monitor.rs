@@ -159,7 +159,7 @@ impl HolderMonitor {
         self.mac_confirmed_at = Some(now);
     }
 
-    pub(super) fn suggest_mac(&mut self, mac: MacAddress) {
+    pub(super) fn set_mac_if_unknown(&mut self, mac: MacAddress) {
         self.mac.get_or_insert(mac);
     }
 
@@ -188,13 +188,13 @@ impl HolderMonitor {
         self.answer.is_some_and(|(at, _)| at >= since)
     }
 
-    pub(super) fn is_answered(&self) -> bool {
+    pub(super) fn was_last_check_answered(&self) -> bool {
         matches!(self.answer, Some((_, Answer::Given)))
     }
 
     /// Whether checks pass although ARP has not confirmed `mac` since the last advert. Another machine may answer.
     pub(super) fn may_have_moved(&self) -> bool {
-        self.is_answered() && self.mac_confirmed_at.is_none()
+        self.was_last_check_answered() && self.mac_confirmed_at.is_none()
     }
 
     pub(super) fn check_now(&mut self) {
@@ -202,7 +202,7 @@ impl HolderMonitor {
     }
 
     /// Returns the check to start now, if one is due. While adverts arrive, only a few machines (judges) check.
-    pub(super) fn take_check(&mut self, now: Instant, is_judge: bool) -> Option<Check> {
+    pub(super) fn start_due_check(&mut self, now: Instant, is_judge: bool) -> Option<Check> {
         let is_advertised =
             self.advertised_holder.is_some() && now < self.silent_since() + ADVERT_OVERDUE_AFTER;
         let is_failing = self.failing_since.is_some();

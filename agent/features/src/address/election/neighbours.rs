@@ -168,7 +168,7 @@ impl Neighbours {
     }
 
     /// Announces again once connections begin to arrive, because a packet filter may have dropped all traffic before.
-    pub(super) fn follow_checks(&mut self, now: Instant, is_reached: bool) {
+    pub(super) fn follow_reachability(&mut self, now: Instant, is_reached: bool) {
         let was_reached = std::mem::replace(&mut self.is_reached, is_reached);
         if is_reached && !was_reached && self.announcements_left == 0 {
             self.announce_from(now);

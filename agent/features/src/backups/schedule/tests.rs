@@ -249,7 +249,7 @@ fn pruning_keeps_the_backup_that_another_machine_has_tested() {
     assert_eq!(step(&seen), None);
     here(&mut seen).needs_pruning = true;
     assert_eq!(step(&seen), Some(RoutineStep::Prune { keep: Some(named(DAY)) }));
-    seen.watch.started = seen.now;
+    seen.watch.muster_started_at = seen.now;
     assert_eq!(step(&seen), None, "an agent that has just started has not heard of every test");
 }
 

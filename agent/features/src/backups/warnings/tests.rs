@@ -13,7 +13,7 @@ fn each_failed_backup_step_has_its_own_warning_until_it_is_needless() {
     let causes = BackupCauses {
         not_made: Some(("refused".into(), Some(Rule::K3sProxy))),
         not_uploaded: Some("denied".into()),
-        not_restored: Some("damaged".into()),
+        test_failure: Some("damaged".into()),
     };
     let (attempted, unstored) = (Some((seen.now, 2)), Some("one".to_owned()));
     let here = BackupsSeen {

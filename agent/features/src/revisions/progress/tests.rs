@@ -1,7 +1,7 @@
 use muster_core::config::revisions::{Failure, Imported, Revision, Revisions};
 use muster_core::decide::Observed;
 use muster_core::decide::pause::PauseSeen;
-use muster_core::decide::shared_settings::{is_current, waits_for_servers};
+use muster_core::decide::shared_settings::{explain_wait_for_server, has_current_revision};
 use muster_core::gossip::{Role, Unhealthy};
 use muster_core::status::findings::{FixedBy, findings};
 use muster_core::types::{Known, Pause};
@@ -178,8 +178,9 @@ fn a_k3s_whose_settings_are_unknown_has_not_applied_a_change() {
 
 #[test]
 fn the_next_server_waits_until_one_that_has_restarted_has_been_well_for_a_minute() {
-    let waits =
-        |other, role| waits_for_servers(member([at(Progress::Applied), at(other)]).view(), role).is_some();
+    let waits = |other, role| {
+        explain_wait_for_server(member([at(Progress::Applied), at(other)]).view(), role).is_some()
+    };
     assert!(waits(Progress::Trying, Role::Server) && waits(Progress::Failed, Role::Server));
     assert!(!waits(Progress::Waiting, Role::Server) && waits(Progress::Waiting, Role::Agent));
 
@@ -215,12 +216,13 @@ fn a_change_that_restarts_k3s_is_done_only_after_a_minute_even_if_the_others_hav
 #[test]
 fn a_machine_that_is_behind_waits_and_is_not_promoted() {
     let mut seen = member([at(Progress::Applied), RevisionClaim::default()]);
-    let mut current: Vec<bool> = members(seen.view()).map(|claim| is_current(seen.view(), claim)).collect();
+    let mut current: Vec<bool> =
+        members(seen.view()).map(|claim| has_current_revision(seen.view(), claim)).collect();
     current.sort_unstable();
     assert_eq!(current, [false, true]);
     assert!(
         explain_missing_settings(seen.view()).is_none()
-            && waits_for_servers(seen.view(), Role::Agent).is_some()
+            && explain_wait_for_server(seen.view(), Role::Agent).is_some()
     );
     seen.condition.revision.claim = Some(RevisionClaim::default());
     assert!(explain_missing_settings(seen.view()).is_some() && list_sources(seen.view(), None).len() == 1);

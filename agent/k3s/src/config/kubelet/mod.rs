@@ -46,7 +46,7 @@ pub enum Layers {
     /// Every file. This includes k3s's defaults once k3s has run on this machine.
     All,
     /// Only the owner's settings, without the defaults of k3s and Muster.
-    Owners,
+    OperatorOnly,
 }
 
 /// The kubelet's merged configuration. It has no `Debug`, because a field may contain a password.
@@ -65,7 +65,9 @@ impl KubeletConfig {
     pub fn compute(paths: &Paths, flags: KubeletFlags, layers: Layers) -> anyhow::Result<Self> {
         let mut fields = json!({});
         for (name, source) in list_files(paths, &flags)? {
-            if layers == Layers::Owners && DEFAULTS_FILES.iter().any(|default| name == Path::new(default)) {
+            if layers == Layers::OperatorOnly
+                && DEFAULTS_FILES.iter().any(|default| name == Path::new(default))
+            {
                 continue;
             }
             let text = text_for_k3s(&source).into_result()?.unwrap_or_default();

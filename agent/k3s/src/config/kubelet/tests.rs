@@ -43,7 +43,7 @@ fn files_merge_in_the_order_of_their_paths_and_flags_come_last() {
     });
     assert_eq!(effective(&paths), expected);
     assert_eq!(
-        KubeletConfig::read(&paths, Layers::Owners).unwrap().fields["evictionHard"],
+        KubeletConfig::read(&paths, Layers::OperatorOnly).unwrap().fields["evictionHard"],
         json!({ "c": "1Mi" })
     );
 }

@@ -94,7 +94,7 @@ fn a_database_must_fit_its_log_and_its_snapshots_and_a_healthy_start_does_not_re
     database(&path, 1_000);
     assert_eq!((damaged(&paths, ALL).len(), damaged(&paths, small).len()), (1, 0));
     let only_behind = find(&paths, Scope { has_crashed: false, ..ALL });
-    assert!(only_behind.files.is_empty() && only_behind.is_log_in_doubt, "{only_behind:?}");
+    assert!(only_behind.files.is_empty() && only_behind.is_log_unverified, "{only_behind:?}");
     put(&paths.node_password(), b"");
     assert!(find(&paths, small).must_keep_files(), "other damage has etcd checked");
     fs::remove(&paths.node_password()).unwrap();
@@ -113,15 +113,15 @@ fn only_a_database_that_can_be_read_confirms_the_end_of_the_log() {
     let root = tempfile::tempdir().unwrap();
     let (paths, _) = server(root.path());
     let (path, log) = (paths.data_dir.join(ETCD_DATABASE), paths.data_dir.join(LOG));
-    assert!(!find(&paths, ALL).is_log_in_doubt);
+    assert!(!find(&paths, ALL).is_log_unverified);
     let whole = read(&log).unwrap().unwrap();
     put(&log, &whole[..whole.len() / 2]);
     put(&path, b"");
-    assert!(find(&paths, ALL).is_log_in_doubt);
+    assert!(find(&paths, ALL).is_log_unverified);
     fs::remove(&path).unwrap();
     fs::create_directory(&path, 0o700).unwrap();
     let seen = find(&paths, ALL);
-    assert!(seen.is_log_in_doubt && seen.unread.is_some() && seen.files.is_empty(), "{seen:?}");
+    assert!(seen.is_log_unverified && seen.unread.is_some() && seen.files.is_empty(), "{seen:?}");
     put(&log, b"");
     assert!(damaged(&paths, ALL)[0].path.ends_with("member/wal"));
 }

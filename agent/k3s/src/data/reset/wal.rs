@@ -58,7 +58,7 @@ pub fn read_member_id(directory: &Path) -> std::io::Result<Option<u64>> {
 }
 
 /// The index at which the log's last gap ends, or 0 without a gap. etcd needs a snapshot that is at least as new.
-pub fn gapless_after(directory: &Path) -> std::io::Result<u64> {
+pub fn find_last_gap_end(directory: &Path) -> std::io::Result<u64> {
     let mut gap_end = 0;
     let mut last_index = 0;
     for_each_record_in_log(directory, |kind, bytes| {
@@ -87,7 +87,7 @@ pub fn gapless_after(directory: &Path) -> std::io::Result<u64> {
 }
 
 /// Whether the content of a `.snap` file has its checksum (`server/etcdserver/api/snap/snapshotter.go`).
-pub fn is_whole_snapshot(content: &[u8]) -> bool {
+pub fn is_intact_snapshot(content: &[u8]) -> bool {
     decode_fields(content).is_some_and(|Fields { numbers, bytes }| {
         !bytes.is_empty() && numbers[1] == u64::from(crc32c(0, bytes))
     })

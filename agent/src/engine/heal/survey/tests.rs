@@ -79,7 +79,10 @@ fn a_server_takes_a_free_lease_and_reads_the_servers_and_the_nodes_that_muster_h
     });
 
     machine.call_engine(async |real, _| {
-        start(real, SurveyInput { names: ["node5".to_owned(), String::new()].into(), ..ask_servers() });
+        start(
+            real,
+            SurveyInput { member_names: ["node5".to_owned(), String::new()].into(), ..ask_servers() },
+        );
         let reading = read_after(real, 20).await;
         assert!(
             is_held_here(&reading.lease)
@@ -113,7 +116,7 @@ fn the_lease_of_another_server_is_taken_only_after_it_has_expired() {
         for time in 0..3 {
             renew(time);
             let reading = read_after(real, 10).await;
-            assert_eq!(reading.lease, Known::Yes(Holder { id: "other".into(), until: None }));
+            assert_eq!(reading.lease, Known::Yes(LeaseHolder { id: "other".into(), until: None }));
             assert!(reading.census.is_none());
         }
         assert!(is_held_here(&read_after(real, 12).await.lease));
@@ -190,7 +193,7 @@ fn all_nodes_are_listed_each_minute_only_if_a_machine_may_be_gone() {
             start(
                 real,
                 SurveyInput {
-                    misses_machines,
+                    may_have_machine_without_node: misses_machines,
                     deletes_dead_agents: forgets_agents,
                     ..SurveyInput::default()
                 },
@@ -269,7 +272,7 @@ fn a_drain_is_held_only_by_what_its_purpose_must_respect() {
             real.survey.follow_leave(seen, &[]);
             drain(real, purpose).await
         });
-        let cause = drains.held.get("node1").map_or("", |held| held.cause.as_str());
+        let cause = drains.blocked.get("node1").map_or("", |held| held.cause.as_str());
         assert_eq!((drains.drained.is_some(), &drains.draining), (held_by.is_none(), &None), "{case}");
         assert!(cause.contains(held_by.unwrap_or_default()), "{case}: {cause}");
         assert_eq!(machine.with_story(|_, outside| outside.api.has(POD)), stays, "{case}");
@@ -285,12 +288,12 @@ fn a_machine_that_can_wait_repeats_its_drain_until_a_slow_pod_has_ended() {
         real.survey.can_wait = true;
         for earlier in 0..2 {
             let drains = drain(real, DrainFor::Leave).await;
-            assert!(drains.drained.is_none() && drains.held["node1"].cause.contains("grace period"));
-            assert_eq!(drains.held["node1"].earlier_attempts, earlier);
+            assert!(drains.drained.is_none() && drains.blocked["node1"].cause.contains("grace period"));
+            assert_eq!(drains.blocked["node1"].earlier_attempts, earlier);
         }
 
         machine.with_story(|_, outside| outside.api.remove(POD));
-        assert!(drain(real, DrainFor::Leave).await.held.is_empty());
+        assert!(drain(real, DrainFor::Leave).await.blocked.is_empty());
         for (name, is_drained) in [("node2", true), ("node1", false)] {
             real.survey.forget_drain(name);
             assert_eq!(real.survey.is_drained("node1"), is_drained);

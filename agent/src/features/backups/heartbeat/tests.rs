@@ -56,14 +56,14 @@ fn serve(machine: &Machine<Idle>, bucket: &str, former: Option<&str>, restores: 
     machine.call_api(async |_| {
         let (_cluster, serving) = watch::channel(Some((Roster::of(&certificate(2)), certificate(2))));
         let former =
-            former.map(|bucket| FormerStore { store: open_store(machine, bucket), is_in_files: true });
+            former.map(|bucket| FormerStore { store: open_store(machine, bucket), is_in_config_files: true });
         let writer = HeartbeatWriter {
             store: Some(open_store(machine, bucket)),
             former_stores: Vec::from_iter(former),
             restores_automatically: restores,
             input: serving,
             started_at: clock::now(),
-            cache: DescriptionCache::default(),
+            cache: HeaderCache::default(),
             copied_by: None,
         };
         let mut probe = Probe::new(&Arc::default());

@@ -73,7 +73,7 @@ impl MutualTls {
 
     pub fn request<'a>(&'a self, url: &'a str, timeout: Duration, most_bytes: usize) -> HttpRequest<'a> {
         let credentials = Credentials::Certificate(&self.certificate);
-        HttpRequest { url, trust: &self.trust, credentials, timeout, most_bytes }
+        HttpRequest { url, trust: &self.trust, credentials, timeout, max_body_bytes: most_bytes }
     }
 }
 
@@ -96,13 +96,19 @@ pub struct HttpRequest<'a> {
     pub credentials: Credentials<'a>,
     /// The timeout of the whole exchange.
     pub timeout: Duration,
-    pub most_bytes: usize,
+    pub max_body_bytes: usize,
 }
 
 impl<'a> HttpRequest<'a> {
     /// A request without credentials that trusts [anyone](Trust::Anyone).
     pub fn anonymous(url: &'a str, timeout: Duration, most_bytes: usize) -> Self {
-        Self { url, trust: &Trust::Anyone, credentials: Credentials::Nothing, timeout, most_bytes }
+        Self {
+            url,
+            trust: &Trust::Anyone,
+            credentials: Credentials::Nothing,
+            timeout,
+            max_body_bytes: most_bytes,
+        }
     }
 }
 
@@ -262,7 +268,7 @@ impl Http {
         if let Some((content_type, body)) = body {
             builder = builder.header("content-type", content_type).body(body);
         }
-        exchange(builder, request.url, request.timeout, request.most_bytes, sink).await
+        exchange(builder, request.url, request.timeout, request.max_body_bytes, sink).await
     }
 
     fn client(&self, request: &HttpRequest<'_>) -> Result<Client, HttpError> {

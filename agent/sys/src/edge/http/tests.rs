@@ -11,8 +11,13 @@ const PATIENT: Duration = Duration::from_secs(60);
 async fn asked(at: std::net::SocketAddr, ca: &Authority, timeout: Duration) -> HttpError {
     let (http, url, pem) = (Http::new(), format!("https://{at}/health"), ca.pem().into_bytes());
     let trust = Trust::Only(pem);
-    let ask =
-        HttpRequest { url: &url, trust: &trust, credentials: Credentials::Nothing, timeout, most_bytes: 64 };
+    let ask = HttpRequest {
+        url: &url,
+        trust: &trust,
+        credentials: Credentials::Nothing,
+        timeout,
+        max_body_bytes: 64,
+    };
     match http.get(&ask).await {
         Ok(answer) => panic!("answered {}", answer.status),
         Err(error) => error,

@@ -22,7 +22,7 @@ pub struct WebRequest<'a> {
     /// The timeout of the whole exchange.
     pub timeout: Duration,
     /// The longest body that is accepted, in bytes.
-    pub most_bytes: usize,
+    pub max_body_bytes: usize,
 }
 
 /// Two clients: a direct one, and one that uses the environment's proxies.
@@ -85,7 +85,7 @@ impl Web {
         if let Some(body) = &call.body {
             request = request.body(body.clone());
         }
-        exchange(request, call.url, call.timeout, call.most_bytes, None).await
+        exchange(request, call.url, call.timeout, call.max_body_bytes, None).await
     }
 
     /// Like [`Web::call`], for a request that a library has prepared. Its URL must hold no secret.
@@ -171,7 +171,7 @@ mod tests {
             secrets,
             body: None,
             timeout: Duration::from_secs(5),
-            most_bytes: 100,
+            max_body_bytes: 100,
         }
     }
 

@@ -151,7 +151,7 @@ pub trait Init: Send + Sync {
     /// When the reload fails. The old files stay in force.
     async fn reload(&self) -> Result<(), InitError>;
     /// Whether the init system is known to have read the service's present files.
-    async fn has_read_files(&self, _service: &str) -> bool {
+    async fn has_loaded_unit_files(&self, _service: &str) -> bool {
         true
     }
     /// Starts the service without waiting for it.
@@ -169,7 +169,7 @@ pub trait Init: Send + Sync {
     /// Clears the state `failed`, where the init system has one.
     async fn forget_failure(&self, _service: &str) {}
     /// Makes the service reload its own files without a restart.
-    async fn reread(&self, service: &str) -> Result<(), InitError>;
+    async fn reload_service(&self, service: &str) -> Result<(), InitError>;
     /// Enables the service at boot.
     async fn enable(&self, service: &str) -> Result<(), InitError>;
     /// Disables the service at boot.
@@ -237,7 +237,7 @@ impl Init for Systemd {
         self.run("reload units with", &["daemon-reload"], COMMAND_TIMEOUT).await
     }
 
-    async fn has_read_files(&self, service: &str) -> bool {
+    async fn has_loaded_unit_files(&self, service: &str) -> bool {
         let shown =
             exec::run("systemctl", &["show", "--property=NeedDaemonReload", &unit(service)], QUERY_TIMEOUT)
                 .await;
@@ -277,7 +277,7 @@ impl Init for Systemd {
         let _ = exec::run("systemctl", &["reset-failed", &unit(service)], QUERY_TIMEOUT).await;
     }
 
-    async fn reread(&self, service: &str) -> Result<(), InitError> {
+    async fn reload_service(&self, service: &str) -> Result<(), InitError> {
         self.run("reload", &["reload", &unit(service)], COMMAND_TIMEOUT).await
     }
 

@@ -124,7 +124,7 @@ impl Init for OpenRc {
         self.run_command("stop", &self.rc_service_program, &["--nodeps", service, "stop"], timeout).await
     }
 
-    async fn reread(&self, service: &str) -> Result<(), InitError> {
+    async fn reload_service(&self, service: &str) -> Result<(), InitError> {
         self.run_command("reload", &self.rc_service_program, &[service, "reload"], COMMAND_TIMEOUT).await
     }
 

@@ -17,7 +17,7 @@ fn ledger_text(data: &[u8]) -> Option<String> {
 pub fn ledger(data: &[u8]) {
     let Some(text) = ledger_text(data) else { return };
     let path = Path::new("ledger.json");
-    let inner = match content(path, &text).and_then(|content| parse(path, &content)) {
+    let inner = match verify_inner_text(path, &text).and_then(|content| parse(path, &content)) {
         Ok(inner) => inner,
         Err(error) => {
             let said = error.to_string();
@@ -29,7 +29,7 @@ pub fn ledger(data: &[u8]) {
     assert_eq!(outer.sha256, digest(&outer.ledger), "a ledger without its checksum");
     let ledger = serde_json::to_string(&inner).expect("a ledger has a text");
     let again = parse(path, &ledger).expect("what was written can be read");
-    let unknown = unknown(&outer.ledger, &inner);
+    let unknown = find_unknown_fields(&outer.ledger, &inner);
     let mut kept = serde_json::to_value(&inner).expect("a ledger has a value");
     unknown.restore(&mut kept);
     let twice = parse(path, &kept.to_string()).expect("what is unknown hides nothing that is known");

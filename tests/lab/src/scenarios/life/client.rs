@@ -109,7 +109,7 @@ impl Client {
                 trust: &self.trust,
                 credentials,
                 timeout: API_TIMEOUT,
-                most_bytes: 256 << 20,
+                max_body_bytes: 256 << 20,
             };
             Ok(match object {
                 Some(object) => runtime.block_on(http.write(mode, &ask, object.to_string().into_bytes()))?,

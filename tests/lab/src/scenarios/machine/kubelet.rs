@@ -93,7 +93,7 @@ fn compare(ctx: &Context, server: &Host, agent: &Host, case: &Case) -> Result<()
         computed["shutdownGracePeriod"] = "1m30s".into();
     }
 
-    let owners = KubeletConfig::read(&paths, Layers::Owners)?.fields;
+    let owners = KubeletConfig::read(&paths, Layers::OperatorOnly)?.fields;
     let set = owners.as_object().into_iter().flatten().map(|(field, _)| field.as_str());
     let always = [
         "kubeReserved",

@@ -6,13 +6,13 @@
 use std::cell::Cell;
 
 use super::*;
-use crate::decide::heal::{Holder, SPLIT_DELAY};
+use crate::decide::heal::{LeaseHolder, SPLIT_DELAY};
 use crate::decide::recover::RecoverRequest;
 use crate::decide::testing::stand_in::StandIn;
 use crate::decide::tests::{etcd_voter, pause, record};
 use crate::feature::Guard;
 use crate::k3s::damage::DamagedFile;
-use crate::order::check::removal::SilentNode;
+use crate::order::check::removal::NodeToRemove;
 use crate::types::{Instant, NodeReady, QueueEntry, QueueState};
 
 thread_local! {
@@ -44,7 +44,7 @@ fn prepare(operation: Operation) -> Observed {
     seen.now += SPLIT_DELAY;
     let until = Some(seen.now + Duration::from_secs(5));
     let heal = heal_of(&mut seen);
-    heal.turn = Known::Yes(Holder { id: id(1).as_str().into(), until });
+    heal.turn = Known::Yes(LeaseHolder { id: id(1).as_str().into(), until });
 
     match operation {
         Operation::Restart => heal.restart.changed_settings = vec!["tls-san".to_owned()],
@@ -193,7 +193,7 @@ fn begins(operation: Operation, hazard: Hazard) -> bool {
             admit_undo(&ledger, &Known::Yes(OldFiles::OfOtherRole)).is_ok()
         }
         Remove => {
-            let node = SilentNode {
+            let node = NodeToRemove {
                 name: "node6",
                 ready: &Known::Yes(NodeReady::Ready),
                 is_voter: false,
@@ -212,7 +212,7 @@ fn begins(operation: Operation, hazard: Hazard) -> bool {
 fn endangered_server(seen: &Observed) -> WipeFacts {
     WipeFacts {
         is_watched: Known::Yes(()),
-        ledger: Some(seen.record.data.clone()),
+        data_in_ledger: Some(seen.record.data.clone()),
         keys: Known::Yes(keys("start-a")),
         other_servers_keys: Known::Yes(vec![keys("start-b")]),
         voting_servers: addresses(1),
@@ -238,7 +238,7 @@ fn flipping_any_cell_changes_what_happens() {
             });
             CHANGED.set(None);
 
-            let allows = operation.under(hazard) == Verdict::Allow;
+            let allows = operation.verdict_under(hazard) == Verdict::Allow;
             let is_sound = match (if_allowed, if_refused) {
                 (true, false) => allows || !begins(operation, hazard),
                 (true, true) => allows && is_impossible(hazard),
@@ -282,7 +282,8 @@ fn accepts_request(operation: Operation, hazard: Hazard) -> Option<bool> {
 fn a_cell_that_waits_takes_the_request_and_one_that_refuses_does_not() {
     use Operation::*;
     for &operation in Operation::ALL {
-        for &hazard in Hazard::ALL.iter().filter(|hazard| operation.under(**hazard) != Verdict::Allow) {
+        for &hazard in Hazard::ALL.iter().filter(|hazard| operation.verdict_under(**hazard) != Verdict::Allow)
+        {
             let cell = format!("{operation:?} under {hazard:?}");
             let [if_waiting, if_refused] = [Verdict::Wait, Verdict::Refuse].map(|verdict| {
                 CHANGED.set(Some(Row { operation, hazard, verdict }));
@@ -306,9 +307,9 @@ fn a_cell_that_waits_takes_the_request_and_one_that_refuses_does_not() {
                 assert_eq!([if_waiting, if_refused], [Some(true), Some(false)], "{cell}");
             }
             if cannot_wait {
-                assert_eq!(operation.under(hazard), Verdict::Refuse, "{cell}");
+                assert_eq!(operation.verdict_under(hazard), Verdict::Refuse, "{cell}");
             } else if !can_refuse {
-                assert_eq!(operation.under(hazard), Verdict::Wait, "{cell}");
+                assert_eq!(operation.verdict_under(hazard), Verdict::Wait, "{cell}");
             }
         }
     }

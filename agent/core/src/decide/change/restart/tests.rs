@@ -104,14 +104,14 @@ fn a_new_server_takes_the_release_of_servers_that_are_still_on_trial() {
         version: old,
         is_version_configured: false,
         installed,
-        runs: None,
+        running: None,
         known_servers: &[],
         wanted_servers: 2,
     };
     let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
     for (role, takes_it) in [(Role::Server, true), (Role::Agent, false)] {
         record(&mut seen).data = Data::Joining { role, cluster: cluster.clone() };
-        assert_eq!(choose(&here, &seen.record, &seen.peers) == BinaryGoal::Have(new.to_owned()), takes_it);
+        assert_eq!(choose(&here, &seen.record, &seen.peers) == BinaryGoal::Install(new.to_owned()), takes_it);
     }
 }
 

@@ -75,13 +75,13 @@ fn a_retired_token_restores_only_while_no_member_reports_a_live_server() {
     for (is_refused, orphan, may_restore) in [(true, agent, true), (true, None, false), (false, None, true)] {
         let (mut seen, ours) = ordered();
         record(&mut seen).retired_token = Some(ours.token_id());
-        (view(&mut seen).is_token_retired, view(&mut seen).orphan) = (is_refused, orphan);
+        (view(&mut seen).is_token_retired, view(&mut seen).orphaned_reporter) = (is_refused, orphan);
         let plan = settle(&mut seen, &ours);
         assert_eq!((restores(&plan), rule(&plan) != "token-retired"), (may_restore, may_restore));
 
         seen.permission.open_request = None;
         assert_eq!(restores(&settle(&mut seen, &ours)), may_restore, "after a reboot");
-        (view(&mut seen).is_token_retired, view(&mut seen).orphan) = (true, None);
+        (view(&mut seen).is_token_retired, view(&mut seen).orphaned_reporter) = (true, None);
         assert_eq!(rule(&settle(&mut seen, &ours)), "token-retired", "a server has returned");
     }
 }
@@ -93,7 +93,8 @@ fn no_other_order_lets_a_retired_token_create_a_cluster() {
     for change in changes {
         let (mut seen, ours) = ordered();
         change(seen.permission.open_request.as_mut().unwrap());
-        (view(&mut seen).is_token_retired, view(&mut seen).orphan) = (true, Some([10, 0, 0, 2].into()));
+        (view(&mut seen).is_token_retired, view(&mut seen).orphaned_reporter) =
+            (true, Some([10, 0, 0, 2].into()));
         assert_eq!(rule(&settle(&mut seen, &ours)), "token-retired");
     }
 }

@@ -504,7 +504,7 @@ fn an_old_agent_does_not_hold_a_restore_whose_backup_no_claim_names() {
     record(&mut seen).open_next_era(says(1).unwrap());
     record(&mut seen).register.promised = Some(ballot(1, 3));
     hears(&mut seen, Claim { role: Role::Agent, voter: None, ..server(5, &old, &ours) }, &ours);
-    let is_held = |seen: &Observed| annulled_but_live(seen, &ours).is_some();
+    let is_held = |seen: &Observed| plan_for_live_annulled_cluster(seen, &ours).is_some();
     let after_choice = |ca_hash: &CaHash| {
         let chosen = Certificate { era: 2, ca_hash: ca_hash.clone(), ..Certificate::clone(&certificate(3)) };
         let mut seen = seen.clone();

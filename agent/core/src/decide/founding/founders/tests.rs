@@ -91,13 +91,13 @@ fn a_group_that_was_too_large_founds_with_the_line_that_it_is_told() {
     let ours = listed();
     record(&mut seen).heard = (1..=12).map(id).collect();
     record(&mut seen).register = old.clone();
-    seen.shared = std::sync::Arc::new(ours.parameters().into());
+    seen.shared_parameters = std::sync::Arc::new(ours.parameters().into());
     view(&mut seen).peers.clear();
     for n in 2..=12 {
         hears(&mut seen, Claim { register: Some(old.clone()), ..other(n, &ours) }, &ours);
     }
     let next = decide(&seen, &ours).commit.unwrap();
-    assert_eq!((next.heard.len(), next.heard_under.as_ref()), (3, Some(&seen.shared.hash)));
+    assert_eq!((next.heard.len(), next.heard_under.as_ref()), (3, Some(&seen.shared_parameters.hash)));
     *record(&mut seen) = *next;
     assert_ne!(first_why(seen, &ours).0, "too-many-founders");
 }

@@ -46,7 +46,7 @@ fn other(n: u8) -> PeerNode {
         name: format!("node{n}"),
         live: true,
         eligible: true,
-        unlisted: false,
+        is_not_in_founders: false,
         is_over_voter_limit: false,
         era: 1,
         parameters: Parameters::default().hash(),
@@ -85,7 +85,7 @@ fn situation() -> Situation {
             permission: Permission::Open,
             is_voter_limit_lifted: false,
             restorer: None,
-            fresh_cluster: ClusterId::from_digest(&[7; 32]),
+            fresh_cluster_id: ClusterId::from_digest(&[7; 32]),
         },
         served: Served::default(),
     }
@@ -264,11 +264,11 @@ fn voting_needs_the_founder_to_show_its_ca() {
     let b = ballot(1, 1);
     let address: IpAddr = [10, 0, 0, 1].into();
     let mut asked = situation().nominated(&b, Some(certificate(1)));
-    asked.says("founder-unproven", Move::Check(address));
+    asked.says("founder-unproven", Move::FetchCa(address));
     asked.served = Served::silent(1);
-    asked.says("founder-unproven", Move::Check(address));
+    asked.says("founder-unproven", Move::FetchCa(address));
     asked.served.0.insert(address, Known::Yes(CaHash::from_digest(&[9; 32])));
-    asked.says("founder-unproven", Move::Check(address));
+    asked.says("founder-unproven", Move::FetchCa(address));
     asked.served = Served::by(1);
     asked.says("voting", Move::Accept(vote(b.clone(), certificate(1))));
     // A vote is not cast twice.
@@ -375,18 +375,18 @@ fn inherits() -> Situation {
 #[test]
 fn a_vote_that_may_have_been_chosen_is_carried_on() {
     let mut mine = inherits();
-    mine.says("carrying-on", Move::Check([10, 0, 0, 9].into()));
+    mine.says("carrying-on", Move::FetchCa([10, 0, 0, 9].into()));
     mine.served = Served::by(9);
     mine.says("carrying-on", Move::Propose(certificate(9)));
     mine.served = Served::silent(9);
-    mine.says("voted-founder-silent", Move::Check([10, 0, 0, 9].into()));
+    mine.says("voted-founder-silent", Move::FetchCa([10, 0, 0, 9].into()));
     // A fourth voter makes a quorum possible that does not include that vote.
     mine.others.push(PeerNode { register: Some(promised(&ballot(5, 2), None)), ..other(4) });
     mine.own.seen_voters.insert(id(4));
     assert_eq!(mine.judge().why[0].rule, "proposing");
     // Unknown is not absent: nothing else is proposed while the founder's CA is unknown.
     mine.served = Served::default();
-    mine.says("carrying-on", Move::Check([10, 0, 0, 9].into()));
+    mine.says("carrying-on", Move::FetchCa([10, 0, 0, 9].into()));
 }
 
 #[test]
@@ -400,7 +400,7 @@ fn every_founder_that_may_be_carried_on_is_asked_again() {
     mine.served.0.extend(Served::silent(1).0.into_iter().chain(Served::silent(3).0));
     let judgement = mine.judge();
     assert_eq!(judgement.why[0].rule, "voted-founder-silent");
-    let asked = [[10, 0, 0, 3].into(), [10, 0, 0, 1].into()].map(Move::Check);
+    let asked = [[10, 0, 0, 3].into(), [10, 0, 0, 1].into()].map(Move::FetchCa);
     assert_eq!(judgement.moves, asked);
 }
 

@@ -475,7 +475,7 @@ impl<'a> World<'a> {
             permission: Permission::Open,
             is_voter_limit_lifted: false,
             restorer: None,
-            fresh_cluster: ClusterId::from_digest(&draw),
+            fresh_cluster_id: ClusterId::from_digest(&draw),
         }
     }
 
@@ -507,7 +507,7 @@ impl<'a> World<'a> {
                     name: String::new(),
                     live: *live,
                     eligible: snapshot.eligible,
-                    unlisted: false,
+                    is_not_in_founders: false,
                     is_over_voter_limit: false,
                     era: 1,
                     parameters: snapshot.parameters,
@@ -533,7 +533,7 @@ impl<'a> World<'a> {
             machine.last_detail = why.detail.to_string();
         }
         let durable =
-            judgement.moves.iter().filter(|m| !matches!(m, Move::Check(_) | Move::StartProvisional));
+            judgement.moves.iter().filter(|m| !matches!(m, Move::FetchCa(_) | Move::StartProvisional));
         assert!(durable.count() <= 1, "more than one durable move: {judgement:?}");
         if self.story.is_some() {
             let name = self.machines[i].own.name.clone();
@@ -550,7 +550,7 @@ impl<'a> World<'a> {
         let machine = &mut self.machines[i];
         let before = machine.own.clone();
         match step {
-            Move::Check(_) => return,
+            Move::FetchCa(_) => return,
             Move::StartProvisional => {
                 machine.k3s = match machine.k3s.clone() {
                     K3s::Never if self.contest => K3s::Up(fresh),

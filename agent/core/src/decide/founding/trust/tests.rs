@@ -84,7 +84,7 @@ fn votes_count_together_under_one_ballot_alone() {
     record(&mut seen).register = older;
     hears(&mut seen, Claim { register: Some(votes(&real)), ..claim(2, &ours) }, &ours);
     comes_later(&mut seen, server(9, &real, &ours), &ours);
-    assert_eq!(confirmations(&seen, &ours, &real), 2);
+    assert_eq!(count_confirmations(&seen, &ours, &real), 2);
     assert_eq!(stored(&decide(&seen, &ours)), None);
 }
 
@@ -122,7 +122,7 @@ fn a_new_machine_listens_first_and_joins_neither_of_two() {
     let mut seen = alone(&ours);
     hears(&mut seen, server(2, &certificate(2), &ours), &ours);
     let mut early = seen.clone();
-    early.watch.started = early.now;
+    early.watch.muster_started_at = early.now;
     let plan = decide(&early, &ours);
     assert_eq!((rule(&plan), stored(&plan)), ("certificate-unproven", None));
     assert!(plan.wake <= LISTEN_PERIOD, "it looks again by itself");
@@ -188,7 +188,7 @@ fn machines_that_are_made_up_do_not_make_a_quorum() {
     for n in 9..99 {
         comes_later(&mut seen, server(n, &invented, &ours), &ours);
     }
-    assert_eq!(confirmations(&seen, &ours, &invented), 2, "three were heard, and five may ever vote");
+    assert_eq!(count_confirmations(&seen, &ours, &invented), 2, "three were heard, and five may ever vote");
     assert_eq!(stored(&decide(&seen, &ours)), None);
     record(&mut seen).heard.remove(&id(2));
     assert!(stored(&decide(&seen, &ours)).is_some(), "beside two, three strangers can be the founders");

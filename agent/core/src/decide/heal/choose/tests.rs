@@ -3,7 +3,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::*;
-use crate::decide::heal::{Evidence, HealSeen, Held, Membership, OwnServer, Reach};
+use crate::decide::heal::{Evidence, HealSeen, Membership, OwnServer, Reach, VolumeState};
 use crate::decide::tests::{alone, pause, record, settings, view};
 use crate::founding::testing::{certificate, id};
 use crate::gossip::{Claim, Fitness, Peer, Role, WantedRole};
@@ -54,7 +54,7 @@ fn node(n: u8, server: bool) -> NodeSeen {
         server,
         deleting: false,
         addresses: vec![address(n)],
-        held: Held::default(),
+        volume_state: VolumeState::default(),
     }
 }
 
@@ -128,7 +128,7 @@ impl World {
         (settings.servers, settings.zone) = (self.target, Some("a".to_owned()));
         settings.healing.mode = self.mode;
         settings.healing.grace = Duration::from_secs(300);
-        settings.healing.patience = Duration::from_secs(200);
+        settings.healing.promotion_timeout = Duration::from_secs(200);
         let mut seen = alone(&settings);
         (seen.now, seen.k3s.voter) = (Instant::from_secs(seconds), Known::Yes(true));
         seen.heal = self.seen.clone().into();
@@ -189,7 +189,7 @@ fn a_pause_holds_every_change_of_the_servers_and_frees_a_drained_machine() {
     for (world, rule) in
         [(&mut dead, "server-silent"), (&mut vacant, "servers-missing"), (&mut surplus, "servers-surplus")]
     {
-        world.seen.since.wrong_count = Some(Instant::ZERO);
+        world.seen.since.wrong_server_count = Some(Instant::ZERO);
         assert!(world.at(300).remedy.is_some());
         world.seen.pause = pause();
         assert_eq!(world.advice_after(300), waits(rule));
@@ -238,7 +238,7 @@ fn a_terminated_or_replaced_machine_needs_no_grace() {
     // An operator's report counts the same as a cloud's.
     one.seen.terminated.clear();
     assert_eq!(one.advice_after(60), waits("server-silent"));
-    one.node(3).held = Held { destroyed: true, ..Held::default() };
+    one.node(3).volume_state = VolumeState { is_declared_destroyed: true, ..VolumeState::default() };
     assert_eq!(one.advice_after(8), acts("server-removed", 3));
     // Another identity is live at its address, under the same name or another.
     let mut two = world(3, 0);
@@ -317,7 +317,7 @@ fn a_lost_server_loses_its_member_and_keeps_its_node() {
     for (volumes, is_terminated) in [(false, false), (true, false), (false, true), (true, true)] {
         let mut world = world(3, 1);
         world.dies(3);
-        world.node(3).held.volumes = volumes;
+        world.node(3).volume_state.has_volumes = volumes;
         world.seen.terminated.extend(is_terminated.then(|| (address(3), "aws".into())));
 
         let (_, remedy) = world.at(300).remedy.unwrap();
@@ -336,11 +336,12 @@ fn a_node_that_is_in_the_way_is_deleted_only_if_it_has_no_volume_or_its_machine_
     world.hears(Claim { name: name(3), phase, why, ..claim(9, Role::Undecided) }, true);
     assert!(matches!(world.at(300).remedy, Some((_, Remedy::Remove { .. }))));
 
-    world.node(3).held.volumes = true;
+    world.node(3).volume_state.has_volumes = true;
     assert_eq!(world.advice_after(10_000), waits("server-silent"));
 
     // Kubernetes keeps the volumes of a deleted Node, so they are freed first. That wait is limited.
-    world.node(3).held = Held { volumes: true, destroyed: true, freed: true };
+    world.node(3).volume_state =
+        VolumeState { has_volumes: true, is_declared_destroyed: true, is_freed: true };
     assert_eq!(world.advice_after(59), waits("volumes-freed"));
     assert!(matches!(world.at(60).remedy, Some((_, Remedy::Remove { .. }))));
 }
@@ -350,7 +351,7 @@ fn a_dead_server_without_a_spare_does_not_hide_the_advice_for_another() {
     let mut world = World { target: 5, ..world(5, 0) };
     world.dies(2);
     world.dies(3);
-    world.node(3).held.volumes = true;
+    world.node(3).volume_state.has_volumes = true;
     let newcomer = Claim { name: name(3), phase: Phase::Joining, ..claim(9, Role::Undecided) };
     world.hears(Claim { why: "name-held".into(), ..newcomer }, true);
 
@@ -365,7 +366,7 @@ fn a_silent_server_on_an_external_database_keeps_its_node_too() {
     let mut world = world(3, 1);
     world.members.iter_mut().for_each(|member| member.datastore = Datastore::Database);
     world.dies(3);
-    world.node(3).held.volumes = true;
+    world.node(3).volume_state.has_volumes = true;
 
     assert!(matches!(world.at(300).remedy, Some((_, Remedy::RemoveMember { .. }))));
 }
@@ -467,7 +468,7 @@ fn with_hanging_deletion(servers: u8) -> World {
     let mut world = world(servers, 1);
     world.node(2).deleting = true;
     world.seen.since.deleting.insert("uid2".into(), Instant::from_secs(250));
-    world.seen.since.wrong_count = Some(Instant::ZERO);
+    world.seen.since.wrong_server_count = Some(Instant::ZERO);
     world
 }
 
@@ -573,7 +574,7 @@ fn who_is_to_come_needs_every_dead_member_out() {
 #[test]
 fn a_vacancy_goes_to_the_fittest_live_spare() {
     let mut world = world(2, 3);
-    world.seen.since.wrong_count = Some(Instant::ZERO);
+    world.seen.since.wrong_server_count = Some(Instant::ZERO);
     assert_eq!(world.advice_after(1), waits("servers-missing"), "a moment may be a list that is late");
     assert_eq!(world.advice_after(10), acts("spare-promoted", 3), "equals: the lowest identity");
     world.peers.get_mut(&id(5)).unwrap().claim_mut().fitness = Fitness { class: 3 };
@@ -593,7 +594,7 @@ fn a_vacancy_goes_to_the_fittest_live_spare() {
 #[test]
 fn a_spare_with_local_volumes_is_promoted_only_if_its_zone_has_no_other() {
     let mut world = world(2, 2);
-    world.seen.since.wrong_count = Some(Instant::ZERO);
+    world.seen.since.wrong_server_count = Some(Instant::ZERO);
     world.peers.get_mut(&id(3)).unwrap().claim_mut().fitness = Fitness { class: 3 };
     world.with_local_volumes = vec![3];
     assert_eq!(world.advice_after(10), acts("spare-promoted", 4));
@@ -611,7 +612,7 @@ fn servers_are_spread_over_zones() {
     // The healer is in zone a, like every machine that is not listed here.
     let zoned = |servers: u8, agents: u8, elsewhere: &[(u8, &str)]| {
         let mut world = world(servers, agents);
-        world.seen.since.wrong_count = Some(Instant::ZERO);
+        world.seen.since.wrong_server_count = Some(Instant::ZERO);
         for peer in world.peers.values_mut() {
             peer.claim_mut().zone = "a".into();
         }
@@ -634,7 +635,7 @@ fn servers_are_spread_over_zones() {
 #[test]
 fn of_too_many_servers_one_without_a_node_goes_first() {
     let mut world = world(4, 0);
-    world.seen.since.wrong_count = Some(Instant::ZERO);
+    world.seen.since.wrong_server_count = Some(Instant::ZERO);
     assert_eq!(world.advice_after(30), acts("surplus-demoted", 4));
     world.nodes().retain(|node| node.name != name(2));
     assert_eq!(world.advice_after(29), waits("servers-surplus"));
@@ -649,7 +650,7 @@ fn of_too_many_servers_one_without_a_node_goes_first() {
 fn one_change_at_a_time() {
     // A machine is joining.
     let mut one = world(2, 2);
-    one.seen.since.wrong_count = Some(Instant::ZERO);
+    one.seen.since.wrong_server_count = Some(Instant::ZERO);
     let mut joining = claim(9, Role::Server);
     (joining.voter, joining.phase) = (Some(false), Phase::Joining);
     one.hears(joining.clone(), true);
@@ -761,7 +762,7 @@ fn an_order_that_cannot_be_carried_out_keeps_no_other_change_waiting() {
 #[test]
 fn an_order_is_followed_to_its_end() {
     let mut world = world(2, 2);
-    world.seen.since.wrong_count = Some(Instant::ZERO);
+    world.seen.since.wrong_server_count = Some(Instant::ZERO);
     let mut ordered = node(3, false);
     (ordered.order, ordered.cordoned) = (Some(Order::Server), true);
     world.nodes().push(ordered);
@@ -817,7 +818,7 @@ fn a_name_is_uncordoned_although_its_earlier_owner_has_left() {
 #[test]
 fn a_surplus_is_demoted_when_all_are_well_for_a_while() {
     let mut world = world(4, 0);
-    world.seen.since.wrong_count = Some(Instant::ZERO);
+    world.seen.since.wrong_server_count = Some(Instant::ZERO);
     assert_eq!(world.advice_after(29), waits("servers-surplus"));
     assert_eq!(world.advice_after(30), acts("surplus-demoted", 4), "equals: the highest identity");
     world.peers.get_mut(&id(2)).unwrap().claim_mut().fitness = Fitness { class: 1 };
@@ -870,7 +871,7 @@ fn evidence_names_every_witness() {
         reach: Some(Reach::Silent),
         node: Known::Yes(NodeReady::NotReady),
         etcd: Some(Membership::Voter),
-        terminated: Some("aws".into()),
+        termination_source: Some("aws".into()),
         replaced: None,
     };
     let lines = evidence.lines().join("; ");

@@ -7,7 +7,7 @@ use super::*;
 use crate::decide::Plan;
 use crate::decide::UnitSeen;
 use crate::decide::change;
-use crate::decide::heal::{self, HealSeen, Holder, LeaveRequest, NodeSeen, Reach, Remedy};
+use crate::decide::heal::{self, HealSeen, LeaseHolder, LeaveRequest, NodeSeen, Reach, Remedy};
 use crate::decide::testing::stopped_server;
 pub(in crate::decide) use crate::decide::testing::{healer, node};
 use crate::decide::tests::{
@@ -35,7 +35,7 @@ fn certificates_are_renewed_one_server_at_a_time() {
     };
     let day = 86_400;
     let mine = |seen: &Observed| {
-        Known::Yes(Holder {
+        Known::Yes(LeaseHolder {
             id: id(1).as_str().into(),
             until: Some(seen.now + std::time::Duration::from_secs(5)),
         })
@@ -597,8 +597,12 @@ fn ages_begin_with_what_is_seen_and_an_unread_list_keeps_them() {
         let mut heal =
             HealSeen { nodes: nodes.clone(), requests: seen.heal.requests.clone(), ..HealSeen::default() };
         watch.update(&seen, &mut heal, 3, Duration::from_secs(60));
-        assert_eq!(heal.judged.is_some(), judged, "{now}");
-        assert_eq!((heal.since.wrong_count, heal.since.own_node_unreadable), (wrong_count, unheard), "{now}");
+        assert_eq!(heal.server_verdicts.is_some(), judged, "{now}");
+        assert_eq!(
+            (heal.since.wrong_server_count, heal.since.own_node_unreadable),
+            (wrong_count, unheard),
+            "{now}"
+        );
         assert_eq!(heal.since.verdicts["node2"].1, at(1), "{now}");
     }
     // No leave was requested.
@@ -642,7 +646,7 @@ fn a_lost_quorum_names_who_is_missing() {
             && !plan.acts.iter().any(|act| matches!(act, Act::Heal { .. } | Act::Discard { .. }))
     );
     let mut starting = seen.clone();
-    starting.watch.started = starting.now - std::time::Duration::from_secs(2);
+    starting.watch.muster_started_at = starting.now - std::time::Duration::from_secs(2);
     assert_ne!(rule(&decide(&starting, &ours)), "quorum-lost", "it has had no time to hear them");
     // A machine that was reimaged under a voter's name does not count as that voter.
     let anew = Claim { name: "node3".into(), address: address(3), ..claim(7, &ours) };
@@ -749,7 +753,8 @@ fn only_the_holder_of_the_lease_heals_and_only_while_it_holds_it() {
             .any(|act| matches!(act, Act::Heal { remedy: Remedy::RemoveMember { .. }, .. }))
     };
     let hold = |seen: &mut Observed, until: Option<u64>| {
-        heal_of(seen).lease = Known::Yes(Holder { id: "x".into(), until: until.map(Instant::from_secs) });
+        heal_of(seen).lease =
+            Known::Yes(LeaseHolder { id: "x".into(), until: until.map(Instant::from_secs) });
     };
     hold(&mut seen, Some(1_001));
     assert!(heals(&seen));

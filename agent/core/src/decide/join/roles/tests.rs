@@ -45,7 +45,7 @@ fn chosen(first_servers: [u8; 3], facts: &[Fact]) -> (&'static str, String) {
         Choice::Take(Role::Server, why) => ("server", why.rule),
         Choice::Take(Role::Agent, why) => ("agent", why.rule),
         Choice::Take(Role::Undecided | Role::Unknown, why) => ("undecided", why.rule),
-        Choice::Ask => return ("ask", String::new()),
+        Choice::FetchMembers => return ("ask", String::new()),
         Choice::Wait(why) => ("wait", why.rule),
     };
     (choice, rule.to_string())
