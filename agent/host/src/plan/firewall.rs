@@ -237,6 +237,11 @@ mod tests {
         );
         let exposed = "/etc/iptables/rules.v4 accepts TCP 2379 and UDP 8472 from every address";
         assert_eq!(row(tree.path(), &wanted(false)).1, [exposed]);
+
+        let only_peer_port = format!("{lines}\n-A INPUT -p tcp --dport 2380 -j ACCEPT");
+        put(tree.path(), "/etc/iptables/rules.v4", &reject_all_but_ssh(&only_peer_port));
+        let exposed = "/etc/iptables/rules.v4 accepts TCP 2380 from every address";
+        assert_eq!(row(tree.path(), &wanted(false)).1, [exposed]);
     }
 
     fn advice(root: &std::path::Path) -> Vec<String> {

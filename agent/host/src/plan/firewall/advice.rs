@@ -94,8 +94,11 @@ pub(super) fn judge(
 /// Reports the ports that only nodes may reach, and that a rule opens to everybody.
 fn report_exposed(place: &str, closed: &[&ClosedChain], needed: &OpenPorts) -> Option<RowResult> {
     let mut exposed = Vec::new();
-    for (protocol, port, _) in &needed.node_only_ports {
-        if closed.iter().any(|chain| chain.name == "INPUT" && chain.exposes_port(*protocol, *port)) {
+    for &(protocol, first, last) in &needed.node_only_ports {
+        let is_exposed = |port: &u16| {
+            closed.iter().any(|chain| chain.name == "INPUT" && chain.exposes_port(protocol, *port))
+        };
+        if let Some(port) = (first..=last).find(is_exposed) {
             exposed.push(format!("{} {port}", protocol.word().to_uppercase()));
         }
     }
