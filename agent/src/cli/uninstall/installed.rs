@@ -74,10 +74,7 @@ pub(crate) fn list_k3s_paths(paths: &Paths, with_volumes: bool) -> anyhow::Resul
 
 /// The files of Muster. The program comes last, so that the command can be run again.
 pub(crate) fn list_muster_paths(paths: &Paths) -> Vec<PathBuf> {
-    // A state directory without "muster" in its name stays, because other programs may share it.
-    let is_exclusive =
-        paths.state_dir.file_name().is_some_and(|name| name.to_string_lossy().contains("muster"));
-    let mut files: Vec<PathBuf> = is_exclusive.then(|| paths.state_dir.clone()).into_iter().collect();
+    let mut files = if may_share_state_dir(paths) { Vec::new() } else { vec![paths.state_dir.clone()] };
     files.extend(MUSTER_PATHS.map(|path| paths.root.join(path)));
     let binary_dir = paths.muster.parent().unwrap_or(&paths.root);
     let names =
@@ -86,6 +83,11 @@ pub(crate) fn list_muster_paths(paths: &Paths) -> Vec<PathBuf> {
     files.extend(upgrade_leftovers.map(|name| binary_dir.join(name)));
     files.push(paths.muster.clone());
     drop_missing(files)
+}
+
+/// Whether the state directory stays. Unless it is named after Muster, it may hold other programs' files.
+pub(super) fn may_share_state_dir(paths: &Paths) -> bool {
+    !paths.state_dir.file_name().is_some_and(|name| name.to_string_lossy().contains("muster"))
 }
 
 /// Drops the paths that do not exist. An unreadable path stays listed, so that its deletion reports the error.
@@ -140,6 +142,15 @@ mod tests {
         }
         let paths = Paths::under(root.path());
         (root, paths)
+    }
+
+    #[test]
+    fn a_state_directory_that_is_not_named_after_muster_stays() {
+        let (root, mut paths) = host(&["srv/muster/state/token"]);
+        paths.state_dir = root.path().join("srv/muster/state");
+
+        assert!(may_share_state_dir(&paths));
+        assert!(!list_muster_paths(&paths).contains(&paths.state_dir));
     }
 
     #[test]

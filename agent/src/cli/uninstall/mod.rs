@@ -276,9 +276,7 @@ impl Uninstall {
         }
         delete(&installed::list_muster_paths(paths), &kept)?;
         kept::report(&kept);
-        // A state directory that is not named after Muster was not deleted: it may hold other programs' files.
-        let may_be_shared = !paths.state_dir.to_string_lossy().contains("muster");
-        if may_be_shared && !fs::known_there(&paths.state_dir).is_absent() {
+        if installed::may_share_state_dir(paths) && !fs::known_there(&paths.state_dir).is_absent() {
             println!(
                 "{} stays, because other programs may use it. It holds secrets.",
                 paths.state_dir.display()
