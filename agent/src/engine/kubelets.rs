@@ -67,6 +67,7 @@ impl KubeletLeases {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::testing::{Idle, Machine, reply};
 
     #[test]
     fn a_kubelet_is_overdue_from_a_missed_renewal_until_it_renews_or_the_census_takes_over() {
@@ -83,5 +84,32 @@ mod tests {
         assert_eq!(find_overdue(123, "1", "3").as_deref(), Some("b"), "an older silence hides no new one");
         assert_eq!(find_overdue(124, "1", "4").as_deref(), Some("a"));
         assert_eq!(find_overdue(400, "1", "5"), None);
+    }
+
+    #[test]
+    fn the_kubelet_that_stops_renewing_is_found_and_a_failed_list_accuses_nobody() {
+        let machine = Machine::new(Idle(|outside, _| outside.has("down").then(|| reply(500, "no leader"))));
+        let renew = |node: &str| {
+            let path = format!("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{node}");
+            machine.with_story(|_, outside| outside.api.put(&path, serde_json::json!({})));
+        };
+        let mut leases = KubeletLeases::default();
+        let mut list_after = |pause| {
+            machine.call_api(async |api| {
+                tokio::time::sleep(pause).await;
+                leases.refresh(api).await;
+            });
+            Vec::from_iter(leases.list_overdue(9))
+        };
+
+        renew("node2");
+        renew("node3");
+        assert!(list_after(Duration::ZERO).is_empty());
+        renew("node2");
+        assert_eq!(list_after(OVERDUE.start), ["node3"]);
+
+        machine.with_story(|_, outside| outside.write("down", ""));
+        assert_eq!(list_after(Duration::ZERO), ["node3"], "it is too early for another list");
+        assert!(list_after(Duration::from_secs(1)).is_empty());
     }
 }

@@ -277,3 +277,26 @@ impl World for RealWorld {
             || self.address_watch.needs_restart()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::testing::{Idle, Machine};
+    use super::*;
+
+    #[test]
+    fn only_the_settings_of_healing_and_pools_change_without_a_restart() {
+        Machine::new(Idle(|_, _| None)).call_engine(async |real, _| {
+            let mut loaded = real.loaded.clone();
+            let servers = loaded.settings.servers;
+            loaded.settings.servers += 2;
+            real.drivers.supplies.settings = Some(Arc::new(loaded.clone()));
+            assert!(real.take_new_settings().is_none());
+
+            loaded.settings.healing.grace *= 2;
+            real.drivers.supplies.settings = Some(Arc::new(loaded.clone()));
+            let taken = real.take_new_settings().unwrap();
+            assert_eq!((taken.healing, taken.servers), (loaded.settings.healing, servers));
+            assert!(real.take_new_settings().is_none(), "they are in force now");
+        });
+    }
+}

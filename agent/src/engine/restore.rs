@@ -318,3 +318,70 @@ impl RestoreJob {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use muster_core::decide::testing::address;
+    use muster_core::gossip::BackupClaim;
+    use muster_core::identity::successor;
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::engine::testing::{Idle, Machine, reply};
+
+    const BACKUP: &str = "20261218T210000Z-1a2b3c";
+    const TOKEN: &str = "a-token-for-tests-0123456789abcdef";
+
+    /// After damage an older backup takes this one's place, which a mere lack of the token must not cause.
+    #[test]
+    fn a_backup_counts_as_damaged_only_if_this_machine_has_its_token() {
+        let root = tempfile::tempdir().unwrap();
+        let (file, key) = (root.path().join("backup"), pack::testing::key(TOKEN));
+        let is_damaged = || {
+            unpack(BACKUP, &file, &key, &root.path().join("open"))
+                .map_err(|error| error.is::<DamagedBackup>())
+                .err()
+        };
+        let mut about = pack::testing::about(BACKUP, 0);
+
+        pack::testing::backup(&file, &about, TOKEN, 100);
+        assert_eq!(is_damaged(), None);
+        let mut bytes = std::fs::read(&file).unwrap();
+        *bytes.last_mut().unwrap() ^= 1;
+        std::fs::write(&file, bytes).unwrap();
+        assert_eq!(is_damaged(), Some(true));
+
+        let newer = successor::next(&Secret::new(TOKEN.to_owned()), [7; 32]).unwrap();
+        about.token = pack::testing::key(newer.expose()).age();
+        pack::testing::backup(&file, &about, newer.expose(), 100);
+        assert_eq!(is_damaged(), Some(false));
+    }
+
+    #[test]
+    fn a_backup_is_requested_only_from_live_machines_that_have_it() {
+        for (newest, is_live, is_asked) in
+            [(BACKUP, true, true), (BACKUP, false, false), ("other", true, false)]
+        {
+            let machine = Machine::new(Idle(|outside, request| {
+                outside.write(format!("asked/{}", request.uri().host()?), "");
+                Some(reply(404, ""))
+            }));
+            machine.call_engine(async |real, seen| {
+                let mut view = (*seen.peers).clone();
+                let peer = view.peers.values_mut().find(|peer| peer.claim.address == address(2)).unwrap();
+                peer.live = is_live;
+                peer.claim_mut().backup =
+                    Some(BackupClaim { newest: newest.into(), ..BackupClaim::default() });
+                real.peers.view = watch::channel(Arc::new(view)).1;
+
+                assert_eq!(real.restore(BACKUP.into(), 1, RestoreTerms::default()).unwrap(), Outcome::Begun);
+                tokio::time::sleep(Duration::from_secs(5)).await;
+            });
+            let asked =
+                machine.with_story(|_, outside| [2, 3].map(|n| outside.has(format!("asked/{}", address(n)))));
+            assert_eq!(asked, [is_asked, false], "{newest}, live: {is_live}");
+        }
+    }
+}

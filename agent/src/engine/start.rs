@@ -278,7 +278,7 @@ pub(super) fn choose_address(
 
 /// The addresses with which Muster has set k3s up on this machine, if it has. They are kept, because a member that
 /// changed its address would have to join again.
-fn read_configured_addresses(settings: &Settings) -> Vec<IpAddr> {
+pub(super) fn read_configured_addresses(settings: &Settings) -> Vec<IpAddr> {
     let file = read_generated_config(settings, |data| !matches!(data, Data::None | Data::Discarding { .. }));
     let adopted = || ADDRESSES.read(&settings.state_dir).assume_absent("damage is reported elsewhere");
     file.as_ref().map(addresses).or_else(adopted).unwrap_or_default()

@@ -20,3 +20,29 @@ impl RealWorld {
         api.require_protection(&self.node.name).await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::testing::{Idle, Machine, reply};
+
+    #[test]
+    fn only_the_remedies_that_give_orders_or_trust_a_node_wait_for_the_policy() {
+        let name = || "node2".to_owned();
+        let remedies = [
+            (Remedy::Reboot { name: name(), forced: false }, true),
+            (Remedy::Forget { name: name(), uid: "uid".to_owned() }, true),
+            (Remedy::Settle { name: name() }, false),
+        ];
+        for has_policy in [true, false] {
+            // Without the policy, the API accepts the probe.
+            let api = if has_policy { Idle(|_, _| None) } else { Idle(|_, _| Some(reply(200, "{}"))) };
+            Machine::new(api).call_engine(async |real, _| {
+                for (remedy, needs_policy) in &remedies {
+                    let is_allowed = real.check_protection(remedy).await.is_ok();
+                    assert_eq!(is_allowed, has_policy || !needs_policy, "{remedy:?}");
+                }
+            });
+        }
+    }
+}

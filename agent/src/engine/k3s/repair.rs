@@ -281,6 +281,7 @@ impl K3s {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::testing::{Idle, Machine};
 
     #[test]
     fn repairs_count_as_one_damage_within_an_hour_of_one_boot() {
@@ -315,5 +316,41 @@ mod tests {
 
         assert!(!check.confirm_reading(&changing, &whole, took));
         assert!(check.confirm_reading(&changing, &whole, took));
+    }
+
+    #[test]
+    fn only_the_repairs_of_this_hour_and_this_boot_are_recent() {
+        Machine::new(Idle(|_, _| None)).call_engine(async |real, seen| {
+            let now = clock::wall_seconds();
+            let repair = |age, boot, of_damage| Repair { unix: now - age, boot, of_damage };
+            let history = vec![
+                repair(WEEK, boot(), true),
+                repair(3 * HOUR, boot(), false),
+                repair(HOUR, boot(), true),
+                repair(120, "an earlier boot".to_owned(), true),
+                repair(60, boot(), false),
+            ];
+            REPAIRS.write(&real.k3s.paths.state_dir, &history).unwrap();
+
+            let found = real.k3s.damage(seen.now, &seen.record);
+            assert_eq!((found.recent_repairs, found.times_damaged, found.times_repaired), (1, 2, 4));
+            assert!(found.files.is_empty() && !found.is_ending_pods);
+        });
+    }
+
+    #[test]
+    fn a_repair_that_cannot_stop_k3s_moves_nothing_and_still_counts() {
+        const KEY: &str = "var/lib/rancher/k3s/agent/client-kubelet.key";
+        for (cause, times_damaged) in [(RepairCause::DamagedFiles, 1), (RepairCause::NotWorking, 0)] {
+            // This machine has no systemctl.
+            let machine = Machine::new(Idle(|_, _| None));
+            machine.with_story(|_, outside| outside.write(KEY, ""));
+            machine.call_engine(async |real, seen| {
+                assert_ne!(real.k3s.repair(K3sRole::Server, cause).await.unwrap(), Outcome::Done);
+                let found = real.k3s.damage(seen.now, &seen.record);
+                assert_eq!((found.recent_repairs, found.times_damaged), (1, times_damaged));
+            });
+            assert!(machine.with_story(|_, outside| outside.has(KEY)));
+        }
     }
 }

@@ -132,4 +132,25 @@ mod tests {
             assert!(text.ends_with(&format!("\r\n\r\n{body}")), "{request:?}: {text}");
         }
     }
+
+    #[tokio::test]
+    async fn the_latest_status_is_served_and_the_log_is_read_only_when_it_has_grown() {
+        let metrics = Metrics::start(Some((Ipv4Addr::LOCALHOST, 0).into()));
+        let at = metrics.served.as_ref().unwrap().1.address().await;
+        assert_eq!(metrics.find_fault(), None);
+
+        for (era, last_decision, should_read) in [(1, 5, true), (2, 5, false), (3, 6, true)] {
+            let mut status = muster_core::status::testing::cluster();
+            (status.node.era, status.decisions.last) = (era, last_decision);
+            let mut has_read = false;
+            metrics.show(status, || {
+                has_read = true;
+                Vec::new()
+            });
+
+            let text = ask(at, "GET /metrics HTTP/1.0\r\n\r\n").await;
+            assert!(text.contains(&format!("\nmuster_era {era}\n")), "{text}");
+            assert_eq!(has_read, should_read);
+        }
+    }
 }

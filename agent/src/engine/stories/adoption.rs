@@ -108,3 +108,27 @@ fn a_take_over_leaves_a_running_k3s_with_the_users_data_and_flags() {
     TAKE_OVER.survives_every_fault();
     assert!(TAKE_OVER.play().meets(|_, outside| adoption_step(outside) == Some(AdoptionStep::Done)));
 }
+
+#[test]
+fn a_take_over_is_taken_back_if_k3s_then_reports_other_flags() {
+    let mut server = TAKE_OVER.begin(None);
+    server.with_host(|host, _| host.stray_flag = Some("--disable-network-policy"));
+
+    server.reach(|host, outside| {
+        host.serves(outside, LATEST_ORDER) && has_given_up(outside) && has_users_files(outside)
+    });
+    assert!(server.shows("k3s started with other values of these flags on node1: disable-network-policy"));
+}
+
+#[test]
+fn a_take_over_does_not_begin_while_musters_settings_would_change_a_flag() {
+    let mut server = TAKE_OVER.begin(None);
+    server.stop_muster();
+    server.with_host(|_, outside| {
+        outside.write("etc/muster/conf.d/pods.toml", "k3s.cluster-cidr = \"10.99.0.0/16\"\n");
+    });
+    server.watch(|host, outside| host.is_running && has_users_files(outside), None);
+
+    server.run_for(std::time::Duration::from_secs(120));
+    assert!(server.shows("would change these flags of k3s on node1: cluster-cidr"));
+}

@@ -52,7 +52,7 @@ pub const NODE: &str = "/api/v1/nodes/node1";
 
 /// The CA of the user's cluster, and that of any cluster which k3s creates after it.
 pub static CA: LazyLock<String> = LazyLock::new(make_certificate);
-static OTHER_CA: LazyLock<String> = LazyLock::new(make_certificate);
+pub static OTHER_CA: LazyLock<String> = LazyLock::new(make_certificate);
 
 fn make_certificate() -> String {
     rcgen::generate_simple_self_signed([]).unwrap().cert.pem()
@@ -73,6 +73,8 @@ pub struct Host {
     pub failing_resets: usize,
     /// Whether k3s exits in the middle of its move from sqlite to etcd.
     pub fails_to_migrate: bool,
+    /// A flag that k3s gets from elsewhere than its files, from its next start on.
+    pub stray_flag: Option<&'static str>,
     was_refused: bool,
     /// k3s's unit with its drop-in, as systemd has read them last.
     loaded_unit: Option<String>,
@@ -149,7 +151,7 @@ impl Host {
             write_certificates(outside, if self.empty_starts == 0 { &CA } else { &OTHER_CA });
             self.empty_starts += 1;
         }
-        register_node(outside);
+        register_node(outside, self.stray_flag);
         self.is_running = true;
         Some(())
     }
@@ -253,8 +255,9 @@ pub fn write_certificates(outside: &Outside, ca: &str) {
 }
 
 /// k3s records its flags on its Node, with those of its configuration files.
-fn register_node(outside: &mut Outside) {
+fn register_node(outside: &mut Outside, stray_flag: Option<&str>) {
     let mut arguments = vec!["server".to_owned()];
+    arguments.extend(stray_flag.map(str::to_owned));
     let mut files = vec![outside.paths.config()];
     let drop_ins = outside.paths.config().with_extension("yaml.d");
     let names = fs::known_names(&drop_ins).into_result().unwrap().unwrap_or_default();

@@ -6,6 +6,7 @@
 mod adoption;
 mod host;
 mod recovery;
+mod reports;
 mod restore;
 mod server;
 mod supervision;

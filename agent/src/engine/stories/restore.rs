@@ -7,16 +7,17 @@ use std::time::Duration;
 use muster_core::backup::made_at;
 use muster_core::decide::recover::RecoverRequest;
 use muster_k3s::CaBundle;
-use muster_k3s::backup::BackupDir;
-use muster_k3s::backup::pack::{self, Manifest};
+use muster_k3s::backup::pack::{self, BackupHeader, Manifest};
+use muster_k3s::backup::{BackupDir, snapshot};
 use muster_k3s::data::reset::snapshot_path;
 use muster_sys::edge::clock;
 
 use super::CoreStory;
-use super::host::{BACKED_UP_ORDER, CA, LATEST_ORDER, is_on_disk, ledger, write_snapshot};
+use super::host::{BACKED_UP_ORDER, CA, DATABASE, LATEST_ORDER, is_on_disk, ledger, write_snapshot};
 use super::server::Server;
 use crate::engine::permission::{OrderedRestore, request_founding};
 use crate::engine::requests;
+use crate::engine::state_files::RESTORED_RELEASE;
 use crate::engine::testing::Outside;
 
 const BACKUP: &str = "20261218T210000Z-1a2b3c";
@@ -25,15 +26,24 @@ fn backup_file(outside: &Outside) -> std::path::PathBuf {
     BackupDir::new(&outside.paths.state_dir).path(BACKUP).unwrap()
 }
 
-fn order_restore_on_new_machine(server: &mut Server) {
+/// What goes into the backup's file.
+struct Content {
+    about: BackupHeader,
+    manifest: Manifest,
+    snapshot: Option<std::path::PathBuf>,
+}
+
+fn order_restore(server: &mut Server, edit: impl FnOnce(&mut Content)) {
     let settings = server.settings();
     server.with_host(|_, outside| {
         let mut about = pack::testing::about(BACKUP, made_at(BACKUP).unwrap());
         about.ca = CaBundle::from_pem(CA.as_bytes().to_vec()).unwrap().hash().clone();
         outside.write(backup_file(outside), "");
         let (file, key) = (File::create(backup_file(outside)).unwrap(), settings.backup_key().unwrap());
-        let snapshot = write_snapshot(outside, BACKED_UP_ORDER);
-        pack::write(file, &about, &key, Some(&snapshot), &[], Manifest::default()).unwrap();
+        let snapshot = Some(write_snapshot(outside, BACKED_UP_ORDER));
+        let mut content = Content { about, manifest: Manifest::default(), snapshot };
+        edit(&mut content);
+        pack::write(file, &content.about, &key, content.snapshot.as_deref(), &[], content.manifest).unwrap();
 
         let restore = OrderedRestore { backup: BACKUP.into(), replaces: None, is_copy: true, is_alone: true };
         request_founding(&settings.run_dir, 2, "back to a backup", Some(restore)).unwrap();
@@ -41,7 +51,7 @@ fn order_restore_on_new_machine(server: &mut Server) {
 }
 
 const ON_NEW_MACHINE: CoreStory = CoreStory {
-    prepare: order_restore_on_new_machine,
+    prepare: |server| order_restore(server, |_| {}),
     goal: |host, outside| host.serves(outside, BACKED_UP_ORDER) && ledger(outside).unwrap().is_member(),
     invariant: |host, outside| host.empty_starts == 0 && outside.has(backup_file(outside)),
 };
@@ -64,6 +74,56 @@ fn a_damaged_backup_is_reported_and_no_cluster_takes_its_place() {
     server.run_until("the status says so", |server| server.shows("is damaged"));
     server.run_for(Duration::from_secs(120));
     assert!(server.meets(|host, _| host.starts == 0 && host.resets == 0));
+}
+
+#[test]
+fn a_backup_that_does_not_suit_this_machine_is_reported_and_k3s_does_not_start() {
+    type Edit = fn(&mut Content);
+    let cases: [(&str, Edit); 3] = [
+        ("holds files alone", |content| content.snapshot = None),
+        ("needs the k3s token", |content| content.manifest.tokens = ["0123456789ab".to_owned()].into()),
+        ("its file holds", |content| content.about.id = "20261217T210000Z-4d5e6f".to_owned()),
+    ];
+    for (words, edit) in cases {
+        let mut server = Server::new();
+        order_restore(&mut server, edit);
+        server.watch(|host, _| host.starts == 0 && host.resets == 0, None);
+
+        server.run_until(words, |server| server.shows(words));
+        server.run_for(Duration::from_secs(40));
+    }
+}
+
+#[test]
+fn the_backup_of_a_newer_k3s_waits_for_that_release() {
+    const NEWER: &str = "v1.37.1+k3s1";
+    let mut server = Server::new();
+    order_restore(&mut server, |content| NEWER.clone_into(&mut content.about.k3s));
+    server.watch(|host, _| host.starts == 0 && host.resets == 0, None);
+
+    server.run_until("the status names the release", |server| server.shows(NEWER));
+    server.run_for(Duration::from_secs(40));
+    let wanted = server.with_host(|_, outside| RESTORED_RELEASE.read(&outside.paths.state_dir));
+    assert_eq!(wanted.yes().map(String::as_str), Some(NEWER));
+}
+
+#[test]
+fn a_restore_drops_the_node_with_this_machines_name_and_keeps_the_others() {
+    let mut server = Server::new();
+    order_restore(&mut server, |content| {
+        let keys = ["configmaps/shop/order", "minions/node1", "minions/agent7", "masterleases/10.0.0.9"];
+        let keys = keys.map(|key| format!("/registry/{key}"));
+        let objects = keys.each_ref().map(|key| (key.as_str(), Some(BACKED_UP_ORDER)));
+        snapshot::testing::snapshot(content.snapshot.as_ref().unwrap(), &objects);
+    });
+    server.reach(ON_NEW_MACHINE.goal);
+
+    let mut objects = server.with_host(|_, outside| {
+        let database = outside.paths.root.join(DATABASE);
+        snapshot::summary(&database, database.metadata().unwrap().len()).unwrap().objects
+    });
+    objects.retain(|_, count| *count > 0);
+    assert_eq!(objects, [("configmaps".to_owned(), 1), ("minions".to_owned(), 1)].into());
 }
 
 fn order_restore_on_running_server(server: &mut Server) {

@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
+use muster_core::config::Settings;
+use muster_core::decide::testing::address;
 use muster_sys::edge::fs;
 
 use super::CoreStory;
-use super::host::{CONFIG, LATEST_ORDER, UNIT, is_on_disk, ledger};
+use super::host::{CONFIG, LATEST_ORDER, OTHER_CA, UNIT, is_on_disk, ledger, write_certificates};
 use super::server::Server;
+use crate::engine::start::{read_configured_addresses, read_member_name};
+use crate::engine::testing::Outside;
 
 #[test]
 fn a_new_machine_creates_one_cluster_whatever_fails() {
@@ -69,4 +73,41 @@ fn a_member_whose_data_has_vanished_starts_no_empty_cluster() {
 
     assert!(server.meets(|host, _| !host.is_running));
     assert!(server.shows("data-missing"));
+}
+
+#[test]
+fn a_change_by_hand_that_would_break_the_next_start_is_reported_and_k3s_keeps_running() {
+    type Change = fn(&Outside);
+    let changes: [(&str, Change); 3] = [
+        ("k3s-file-contradicts", |outside| {
+            outside.write(format!("{CONFIG}.d/pods.yaml"), "cluster-cidr: 10.99.0.0/16\n");
+        }),
+        ("k3s-token-rotated", |outside| {
+            outside.write("var/lib/rancher/k3s/server/token", "another password\n")
+        }),
+        ("k3s-ca-replaced", |outside| write_certificates(outside, &OTHER_CA)),
+    ];
+    for (rule, change) in changes {
+        let mut server = Server::new();
+        server.create_cluster();
+        server.run_for(Duration::from_secs(30));
+        assert!(!server.shows(rule));
+
+        server.watch(|host, _| host.is_running && host.starts == 1, None);
+        server.with_host(|_, outside| change(outside));
+        server.run_until(rule, |server| server.shows(rule));
+    }
+}
+
+#[test]
+fn a_member_keeps_the_name_and_the_address_that_k3s_has() {
+    let mut server = Server::new();
+    let read_kept = |server: &Server| {
+        let settings = Settings { node_name: None, ..server.settings() };
+        (read_member_name(&settings), read_configured_addresses(&settings))
+    };
+    assert_eq!(read_kept(&server), (None, Vec::new()));
+
+    server.create_cluster();
+    assert_eq!(read_kept(&server), (Some("node1".to_owned()), vec![address(1)]));
 }

@@ -8,7 +8,9 @@ use muster_sys::edge::http::HttpResponse;
 use serde_json::{Value, json};
 
 use crate::engine::testing::Need::{Answers, Configuration, Members, Own, Turn};
-use crate::engine::testing::{Expected, Outside, OwnFact, Request, Story, reply, survives_every_fault};
+use crate::engine::testing::{
+    Expected, Fault, Machine, Outside, OwnFact, Request, Story, TICK, Target, reply, survives_every_fault,
+};
 
 const QUOTA: u64 = 100;
 
@@ -101,4 +103,37 @@ impl Story for World {
 #[test]
 fn the_driver_survives_every_fault() {
     survives_every_fault::<World>();
+}
+
+#[test]
+fn etcd_is_asked_more_often_under_its_alarm() {
+    let count_readings = |file, has_alarm| {
+        let mut machine =
+            Machine::new(World { file, in_use: file, live: file, has_alarm, is_measured: false });
+        for _ in 0..12 {
+            machine.tick();
+        }
+        machine.with_story(|_, outside| outside.requests.clear());
+        for _ in 0..60 / TICK.as_secs() {
+            machine.tick();
+        }
+        let is_reading = |request: &&String| *request == "POST /v3/maintenance/status";
+        machine.with_story(|_, outside| outside.requests.iter().filter(is_reading).count())
+    };
+
+    let in_a_minute = [count_readings(20, false), count_readings(85, false), count_readings(QUOTA, true)];
+    assert!(matches!(in_a_minute, [5..=7, 5..=12, 20..=40]), "{in_a_minute:?}");
+}
+
+#[test]
+fn a_step_that_keeps_failing_is_repeated_with_pauses() {
+    const COMPACT: &str = "POST /v3/kv/compaction";
+    let mut machine = Machine::new(World::list().remove(0));
+    machine.set_fault(Some(Fault::Fail(Target::Effect { call: COMPACT.to_owned(), earlier: 0 })));
+    for _ in 0..120 {
+        machine.tick();
+    }
+
+    let attempts = machine.effects().iter().filter(|call| *call == COMPACT).count();
+    assert!((20..=60).contains(&attempts), "{attempts} attempts in ten minutes");
 }

@@ -6,13 +6,14 @@ use muster_core::founding::testing::certificate;
 use muster_core::ledger::Branch;
 use muster_core::ledger::Record;
 use muster_features::pruning::Pruning;
+use muster_sys::edge::clock;
 use nix::sys::stat::lutimes;
 use nix::sys::time::TimeVal;
 use serde_json::json;
 
 use crate::engine::marker::{MARK, Mark};
 use crate::engine::testing::Need::Own;
-use crate::engine::testing::{Expected, Outside, OwnFact, Story, survives_every_fault};
+use crate::engine::testing::{Expected, Machine, Outside, OwnFact, Story, survives_every_fault};
 
 const OURS: &str = "var/lib/rancher/k3s-discarded-1";
 const FOREIGN: &str = "var/lib/rancher/k3s-discarded-2";
@@ -97,4 +98,19 @@ impl Story for Releases {
 #[test]
 fn only_an_unused_release_goes_after_every_fault() {
     survives_every_fault::<Releases>();
+}
+
+#[test]
+fn old_releases_stay_after_a_recent_upgrade_because_a_rollback_may_need_them() {
+    for (is_recent, is_deleted) in [(true, false), (false, true)] {
+        let mut machine = Machine::new(Releases);
+        let upgraded = TimeVal::new(clock::wall_seconds() - if is_recent { 10 } else { 2 * 86_400 }, 0);
+        let current = machine.with_story(|_, outside| outside.paths.data_dir.join("data/current"));
+        lutimes(&current, &upgraded, &upgraded).unwrap();
+
+        for _ in 0..150 {
+            machine.tick();
+        }
+        assert_eq!(machine.is_at_goal(), is_deleted);
+    }
 }

@@ -144,3 +144,8 @@ fn no_link_is_followed() {
     assert!(machine.prune(KEEP_SECONDS).is_empty());
     assert!(elsewhere.join("file").exists());
 }
+
+#[test]
+fn the_mounts_that_protect_old_data_come_from_the_kernel() {
+    assert!(read_mounts().unwrap().points().any(|point| point == Path::new("/proc")));
+}
