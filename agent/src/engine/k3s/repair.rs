@@ -324,17 +324,17 @@ mod tests {
             let now = clock::wall_seconds();
             let repair = |age, boot, of_damage| Repair { unix: now - age, boot, of_damage };
             let history = vec![
-                repair(WEEK, boot(), true),
-                repair(3 * HOUR, boot(), false),
-                repair(HOUR, boot(), true),
+                repair(WEEK, read_boot_id(), true),
+                repair(3 * HOUR, read_boot_id(), false),
+                repair(HOUR, read_boot_id(), true),
                 repair(120, "an earlier boot".to_owned(), true),
-                repair(60, boot(), false),
+                repair(60, read_boot_id(), false),
             ];
             REPAIRS.write(&real.k3s.paths.state_dir, &history).unwrap();
 
             let found = real.k3s.damage(seen.now, &seen.record);
             assert_eq!((found.recent_repairs, found.times_damaged, found.times_repaired), (1, 2, 4));
-            assert!(found.files.is_empty() && !found.is_ending_pods);
+            assert!(found.files.is_empty() && !found.is_stopping_pods);
         });
     }
 
