@@ -36,7 +36,7 @@ pub(super) struct AddOnDriver {
     pace: watch::Sender<Pace>,
     /// The settings and cluster facts on which the steps depend. `None` unless this server manages the add-ons.
     preconditions: Option<Preconditions>,
-    /// Plans the steps that spread the add-ons' pods over the machines.
+    /// Chooses the steps that spread the add-ons' pods over the machines.
     spreader: Spreader,
     /// The objects from which this tick's steps follow.
     objects: Option<Arc<AddOnObjects>>,

@@ -334,7 +334,7 @@ mod tests {
             (stuck(), node(true, false), true, &["delete u1"]),
             (promote.clone(), node(true, false), false, &[&order]),
             (promote, Known::Absent, true, &[]),
-            (settle.clone(), node(true, false), true, &["Settle"]),
+            (settle.clone(), node(true, false), true, &["ClearOrderAndCordon"]),
             (settle, unread(), true, &[]),
             (Remedy::DrainSelf { name: name() }, node(true, false), false, &["drain"]),
             (free("u1"), node(false, false), false, &["Gone(true)"]),

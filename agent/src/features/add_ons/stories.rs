@@ -55,7 +55,7 @@ impl Story for World {
     type Driver = super::AddOnDriver;
     const STEPS: &[Expected] = &[
         Expected::new("MarkAsNew", &[Own("cluster"), Lease, Answers]).also_in_pause(),
-        Expected::new("Double", &[Own("cluster"), Lease, Answers]),
+        Expected::new("AddSecondPod", &[Own("cluster"), Lease, Answers]),
         Expected::new("MoveValues", &[Own("cluster"), Lease, Answers]),
         Expected::new("Move {", &[Own("cluster"), Nodes, Lease, Answers]),
         Expected::new("AddBudget", &[Own("cluster"), Lease, Answers]).also_in_pause(),
@@ -64,7 +64,8 @@ impl Story for World {
         Expected::new("SetPings", &[Own("cluster"), Lease, Answers]),
         Expected::new("scales_down: true", &[Own("cluster"), Lease, Answers]),
         // Values that nobody uses change no pod.
-        Expected::new("Release { add_on: Traefik", &[Own("cluster"), Lease, Answers]).also_in_pause(),
+        Expected::new("RemoveConfiguration { add_on: Traefik", &[Own("cluster"), Lease, Answers])
+            .also_in_pause(),
     ];
     const FACTS: &[OwnFact] = &[OwnFact {
         name: "cluster",

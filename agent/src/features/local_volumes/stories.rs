@@ -61,9 +61,9 @@ fn is_intact(outside: &Outside, name: &str) -> bool {
 impl Story for World {
     type Driver = super::VolumeDriver;
     const STEPS: &[Expected] = &[
-        Expected::new("Name", &[Own("list")]).also_in_pause(),
-        Expected::new("Tie", &[Own("list")]).also_in_pause(),
-        Expected::new("Free", &[Own("list"), Lease, Answers]),
+        Expected::new("RecordClaims", &[Own("list")]).also_in_pause(),
+        Expected::new("RecordVolumeInstance", &[Own("list")]).also_in_pause(),
+        Expected::new("ReplaceClaim", &[Own("list"), Lease, Answers]),
     ];
     const FACTS: &[OwnFact] = &[
         OwnFact {
@@ -140,7 +140,7 @@ fn a_claim_stays_if_the_cluster_has_changed_since_the_list() {
     ];
     for change in changes {
         let mut machine = Machine::new(World { waits: true });
-        machine.run_until("only the claim is left", |machine| machine.has_tried("Tie"));
+        machine.run_until("only the claim is left", |machine| machine.has_tried("RecordVolumeInstance"));
         machine.tick();
         machine.with_story(|world, outside| {
             world.waits = false;
@@ -150,7 +150,7 @@ fn a_claim_stays_if_the_cluster_has_changed_since_the_list() {
         });
 
         machine.tick();
-        assert!(machine.has_tried("Free") && machine.shows("is not expendable any more"));
+        assert!(machine.has_tried("ReplaceClaim") && machine.shows("is not expendable any more"));
         assert!(machine.with_story(|_, outside| is_intact(outside, "cache")));
     }
 }
@@ -158,7 +158,7 @@ fn a_claim_stays_if_the_cluster_has_changed_since_the_list() {
 #[test]
 fn a_claim_that_its_stateful_set_has_made_again_stays() {
     let mut machine = Machine::new(World::default());
-    machine.run_until("the claim is deleted", |machine| machine.has_tried("Free"));
+    machine.run_until("the claim is deleted", |machine| machine.has_tried("ReplaceClaim"));
     machine.with_story(|_, outside| outside.api.put(CACHE, json!({ "metadata": { "uid": "new" } })));
 
     machine.run_until("the volume is gone", Machine::is_at_goal);
@@ -172,7 +172,7 @@ fn a_claim_that_a_person_has_deleted_is_not_replaced_and_keeps_its_pod() {
         outside.api.merge(CACHE, &json!({ "metadata": { "deletionTimestamp": "2026-12-19T21:00:00Z" } }))
     });
 
-    machine.run_until("its last step", |machine| machine.has_tried("Tie"));
+    machine.run_until("its last step", |machine| machine.has_tried("RecordVolumeInstance"));
     assert!(machine.effects().iter().all(|call| !call.contains("cache")));
 }
 

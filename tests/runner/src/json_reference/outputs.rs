@@ -64,11 +64,11 @@ pub const OUTPUTS: &[Output] = &[
     ),
     typed("`backup now`, `backup save`", "src/cli/backup.rs", "MadeBackup"),
     typed("`backup list`", "src/cli/backup.rs", "Vec<BackupRow>"),
-    literal("`backup show`", "src/cli/backup.rs", &[("about", "About"), ("manifest", "Manifest")]),
+    literal("`backup show`", "src/cli/backup.rs", &[("about", "BackupHeader"), ("manifest", "Manifest")]),
     literal(
         "`backup verify`",
         "src/cli/backup.rs",
-        &[("intact", "bool"), ("about", "About"), ("manifest", "Manifest")],
+        &[("intact", "bool"), ("about", "BackupHeader"), ("manifest", "Manifest")],
     ),
     literal(
         "`backup verify`, if it fails",
@@ -113,7 +113,7 @@ pub const STRINGS: &[&str] =
 /// Types that serve Muster's own commands and bug reports. The page leaves their keys out, because the
 /// next release must keep what it shows.
 pub const INTERNAL: &[&str] = &[
-    "Examined",
+    "SlowCheckResults",
     "RowState",
     "Certificate",
     "GossipCounters",

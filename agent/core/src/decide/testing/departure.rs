@@ -107,8 +107,10 @@ impl Cluster {
         // The agent reads its request again in every tick. One that follows from a notice is in no file.
         let request =
             heal.requests.leave.clone().filter(|one| !one.unattended || heal.requests.notice.is_none());
-        for passed in [0, seconds] {
-            self.seen.now += Duration::from_secs(passed);
+        // One long step would look like a suspension.
+        let began = self.seen.now;
+        for passed in (0..seconds).step_by(5).chain([seconds]) {
+            self.seen.now = began + Duration::from_secs(passed);
             heal.requests.leave.clone_from(&request);
             since.update(&self.seen, &mut heal, self.settings.servers, self.settings.healing.grace);
         }
