@@ -27,10 +27,9 @@ fn the_page_holds_the_generated_tables() {
     }
 }
 
-#[test]
-fn the_page_holds_the_admission_table() {
+/// Lists the operations for a cell of the table. A group's name replaces its members if all of them are present.
+fn join_names(mut remaining: Vec<Operation>) -> String {
     use muster_core::decide::admission::Operation::*;
-    // Names that abbreviate several operations in a cell. The first group whose members are all present is used.
     let groups: [(&str, &[Operation]); 6] = [
         ("restarts", &[Restart, Reboot, UpgradeK3s, UpgradeMuster]),
         ("upgrades", &[UpgradeK3s, UpgradeMuster]),
@@ -39,20 +38,25 @@ fn the_page_holds_the_admission_table() {
         ("all leaving", &[Leave, LeaveAtOnce, LeaveUnattended]),
         ("`leave`", &[Leave, LeaveAtOnce]),
     ];
-    let join_names = |mut remaining: Vec<Operation>| {
-        let mut names = Vec::new();
-        while let Some(&first) = remaining.first() {
-            let is_complete_group = |(_, group): &&(&str, &[Operation])| {
-                group[0] == first && group.iter().all(|operation| remaining.contains(operation))
-            };
-            let alone = [first];
-            let (name, group) =
-                groups.iter().find(is_complete_group).copied().unwrap_or((first.describe(), &alone[..]));
-            names.push(name);
-            remaining.retain(|operation| !group.contains(operation));
+
+    let mut names = Vec::new();
+    while let Some(&first) = remaining.first() {
+        let complete_group = groups.iter().find(|(_, members)| {
+            members[0] == first && members.iter().all(|member| remaining.contains(member))
+        });
+        if let Some((name, members)) = complete_group {
+            names.push(*name);
+            remaining.retain(|operation| !members.contains(operation));
+        } else {
+            names.push(first.describe());
+            remaining.remove(0);
         }
-        names.join(", ")
-    };
+    }
+    names.join(", ")
+}
+
+#[test]
+fn the_page_holds_the_admission_table() {
     let mut text = String::from("| while | these wait | these are refused |\n|---|---|---|\n");
     for &hazard in Hazard::ALL {
         let cell = |verdict| {

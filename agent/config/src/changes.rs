@@ -66,7 +66,7 @@ impl ConfigWatcher {
     pub fn poll_warnings(&mut self, now: Instant) -> Vec<Why> {
         if self.checked_at.is_none_or(|checked_at| now - checked_at >= CHECK_INTERVAL) {
             self.checked_at = Some(now);
-            self.check();
+            self.reload_if_needed();
         }
         self.change_warning.iter().chain(&self.warnings).cloned().collect()
     }
@@ -78,7 +78,7 @@ impl ConfigWatcher {
         self.uses_cluster_values || (parked && has_valid_change)
     }
 
-    fn check(&mut self) {
+    fn reload_if_needed(&mut self) {
         // Reload if a file has changed. Also reload after an error, because a read error may be temporary.
         if self.fingerprint.is_unchanged() && !self.is_invalid {
             return;
@@ -118,12 +118,13 @@ fn describe_change(before: &[ShownSetting], now: &[ShownSetting]) -> Option<Why>
 
     let detail =
         format!("changed since Muster started: {}", [&fixed[..], &changeable[..]].concat().join(", "));
-    let next = match fixed.join(", ") {
-        keys if keys.is_empty() => "run systemctl restart muster. k3s keeps running".to_owned(),
-        keys => format!(
-            "put {keys} back: that cannot be changed in an existing cluster. Only a new cluster can have another \
-             value"
-        ),
+    let next = if fixed.is_empty() {
+        "run systemctl restart muster. k3s keeps running".to_owned()
+    } else {
+        format!(
+            "put {} back: that cannot be changed in an existing cluster. Only a new cluster can have another value",
+            fixed.join(", ")
+        )
     };
     Some(Why::new(Rule::ConfigurationChanged, detail, next))
 }

@@ -36,14 +36,17 @@ pub fn digests(shown: &[ShownSetting], registries: &str) -> String {
 }
 
 fn read_section(shown: &[ShownSetting], section: &str) -> String {
-    // Pools have no digest of their own, but count as labels, so that a machine without pools has the same digests
-    // as under Muster 0.7.0.
-    let has_pools = |row: &ShownSetting| row.key == Key::Pools.name() && row.value != serde_json::json!({});
-    let rows =
-        shown.iter().filter(|row| row.key.starts_with(section) || (section == "labels" && has_pools(row)));
+    let is_in_section = |row: &ShownSetting| {
+        // Pools have no digest of their own, but count as labels, so that a machine without pools has the same digests
+        // as under Muster 0.7.0.
+        let has_pools = row.key == Key::Pools.name() && row.value != serde_json::json!({});
+        row.key.starts_with(section) || (section == "labels" && has_pools)
+    };
     let is_newer_default =
         |row: &ShownSetting| NEWER_KEYS.contains(&&*row.key) && row.origin == SetBy::Default.to_string();
-    rows.filter(|row| !is_newer_default(row)).map(|row| row.value.to_string()).collect()
+
+    let rows = shown.iter().filter(|row| is_in_section(row) && !is_newer_default(row));
+    rows.map(|row| row.value.to_string()).collect()
 }
 
 /// The servers' value of a k3s flag, or of one `argument=value` inside a flag, that only a manual procedure can
@@ -51,11 +54,11 @@ fn read_section(shown: &[ShownSetting], section: &str) -> String {
 fn read_procedure_flag(shown: &[ShownSetting], name: &str) -> Option<String> {
     let procedure = procedures().find(|procedure| procedure.name() == name)?;
     let flags = shown.iter().find(|row| row.key == SERVER_CONFIG).and_then(|row| row.value.as_object());
-    let flag = flags.into_iter().flatten().find(|(flag, _)| plain_key(flag) == procedure.flag);
+    let flag = flags.and_then(|flags| flags.iter().find(|(flag, _)| plain_key(flag) == procedure.flag));
+    let Some((_, flag_value)) = flag else { return Some(String::new()) };
 
-    let values = flag.into_iter().flat_map(|(_, value)| items(value)).filter_map(Value::as_str);
-    let values = values.filter_map(|item| match procedure.argument {
-        Some(argument) if argument_name(item) == argument => Some(item.split_once('=')?.1),
+    let values = items(flag_value).filter_map(Value::as_str).filter_map(|item| match procedure.argument {
+        Some(argument) if argument_name(item) == argument => item.split_once('=').map(|(_, value)| value),
         Some(_) => None,
         None => Some(item),
     });
@@ -92,18 +95,14 @@ pub fn list_differences(before: &Revision, after: &Revision) -> Vec<Difference> 
         (Some(text), _) => Some(Value::from(text.len())),
         // This value only lists the names of pruned files, so it needs no mask.
         (None, Some(files)) if name == PRUNE => Some(files.clone()),
-        (None, value) => Some(masked(name, value?)),
+        (None, value) => value.map(|value| masked(name, value)),
     };
 
     let mut differences = Vec::new();
     for name in before.differences(after) {
         let is_file = before.files.contains_key(name) || after.files.contains_key(name);
-        differences.push(Difference {
-            name: name.to_owned(),
-            is_file,
-            before: show(before, name),
-            after: show(after, name),
-        });
+        let (before, after) = (show(before, name), show(after, name));
+        differences.push(Difference { name: name.to_owned(), is_file, before, after });
     }
     differences
 }

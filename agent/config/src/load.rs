@@ -113,8 +113,8 @@ impl Loaded {
     fn list_read_at_start(&self) -> Vec<(&String, &serde_json::Value)> {
         let mut list = Vec::new();
         for (name, setting) in &self.values {
-            if setting.origin != SetBy::Default && !READ_IN_EVERY_TICK.iter().any(|key| name.starts_with(key))
-            {
+            let needs_restart = !READ_IN_EVERY_TICK.iter().any(|key| name.starts_with(key));
+            if setting.origin != SetBy::Default && needs_restart {
                 list.push((name, &setting.value));
             }
         }
@@ -154,29 +154,122 @@ pub fn load_with(
     flags: &Flags,
 ) -> Result<Loaded, ConfigErrors> {
     let places = Places::of(root, env, flags);
-    let mut fingerprint = places.fingerprint();
-    let SourceValues {
-        merged: mut local,
-        mut problems,
-        mut doubts,
-        mut notes,
-        empty_list_variables,
+    let Unchecked { sources, revision, history, mut fingerprint, mut problems, mut doubts, mut notes } =
+        Unchecked::read(k3s_files, root, &places, env, flags);
+    let effective = sources.resolve(&revision);
+    let merged = &effective.merged;
+
+    // Stop early if a source is unreadable or its directory is missing, because further errors would follow from that.
+    let is_missing_directory =
+        |doubt: &ConfigError| matches!(doubt, ConfigError::NoDirectory { .. }) && !history.tolerates(doubt);
+    if !problems.is_empty() || doubts.iter().any(is_missing_directory) {
+        problems.extend(doubts.into_iter().filter(|doubt| !history.tolerates(doubt)));
+        return Err(ConfigErrors { problems, shown: list_masked_settings(merged), fingerprint });
+    }
+
+    let mut tokens = TokenReader {
+        places: &places,
+        merged,
+        fingerprint: &mut fingerprint,
+        problems: &mut problems,
+        doubts: &mut doubts,
+    };
+    let secrets = read_secrets(&mut tokens, env);
+    let token = secrets.as_ref().map(|(secrets, source)| (&secrets.token, source.to_string()));
+    let mut shown = vec![token_row(token)];
+    let with_node_name = check_k3s_node_name(k3s_files, &places, merged, &mut doubts);
+    shown.extend(list_masked_settings(&with_node_name));
+
+    let mut doubtful_values: Vec<Remark> = check::remarks::all(merged).collect();
+    notes.extend(doubtful_values.iter().map(|remark| remark.text.clone()));
+    let (secrets, token_source) = secrets.unzip();
+    let (checked_settings, value_doubts) = check::settings(merged, secrets);
+
+    // Each doubt becomes a problem or a warning.
+    let mut insecure_files = Vec::new();
+    for doubt in doubts.into_iter().chain(value_doubts) {
+        if !history.tolerates(&doubt) {
+            problems.push(doubt);
+        } else if let Some(file) = doubt.describe_insecure_file() {
+            insecure_files.push(file);
+        } else {
+            notes.push(doubt.note());
+            doubtful_values.extend(Remark::of_error(&doubt));
+        }
+    }
+
+    let (mut settings, token_source) = match (checked_settings, token_source) {
+        (Ok(settings), Some(source)) if problems.is_empty() => (settings, source),
+        (checked_settings, _) => {
+            let mut all_problems = checked_settings.err().unwrap_or_default();
+            all_problems.extend(problems);
+            return Err(ConfigErrors { problems: all_problems, shown, fingerprint });
+        }
+    };
+    if let Some(problem) = find_removed_database(&sources, &settings, merged) {
+        return Err(ConfigErrors { problems: vec![problem], shown, fingerprint });
+    }
+
+    effective.write_flags_into(&mut settings.k3s);
+    let Effective { values, overridden, permanent_warning, .. } = effective;
+    Ok(Loaded {
+        settings,
+        values,
+        shown,
+        token_source,
+        fingerprint,
+        notes,
+        doubtful_values,
+        overridden,
+        permanent_warning,
+        insecure_files,
         revision,
-        imported,
-        overrides,
-    } = places.merge(env, flags, &mut fingerprint);
-    let history = MachineHistory::of(&places, &local);
-    // The values from k3s's own files, which fill in the keys that are unset.
-    let inherited = Inherited::read(k3s_files, &places, &local, &mut fingerprint).unwrap_or_else(|problem| {
-        problems.push(problem);
-        Inherited::default()
-    });
-    for (key, name) in
-        empty_list_variables.into_iter().filter(|(key, _)| !revision.values.contains_key(key.name()))
-    {
+        sources,
+    })
+}
+
+/// All sources as they were read, before any value is checked.
+struct Unchecked {
+    sources: Sources,
+    revision: revisions::Revision,
+    history: MachineHistory,
+    fingerprint: SourceStamps,
+    problems: Vec<ConfigError>,
+    doubts: Vec<ConfigError>,
+    notes: Vec<String>,
+}
+
+impl Unchecked {
+    fn read(k3s_files: &dyn K3sFiles, root: &Path, places: &Places, env: &Env, flags: &Flags) -> Self {
+        let mut fingerprint = places.fingerprint();
+        let mut values = places.merge(env, flags, &mut fingerprint);
+        let history = MachineHistory::of(places, &values.local);
+        // The values from k3s's own files, which fill in the keys that are unset.
+        let inherited = Inherited::read(k3s_files, places, &values.local, &mut fingerprint);
+        let inherited = inherited.unwrap_or_else(|problem| {
+            values.problems.push(problem);
+            Inherited::default()
+        });
+        apply_empty_list_variables(&mut values, history);
+
+        let SourceValues { local, revision, imported, overrides, problems, doubts, notes, .. } = values;
+        let permanent =
+            if history == MachineHistory::HasRun { read_permanent(k3s_files, places, &local) } else { None };
+        let k3s_file = read_k3s_file(k3s_files, root);
+        let sources = Sources { local, inherited, imported, overrides, k3s_file, permanent };
+        Self { sources, revision, history, fingerprint, problems, doubts, notes }
+    }
+}
+
+/// Decides what an empty environment variable means for a list that a file sets, and adds a note that says so.
+fn apply_empty_list_variables(values: &mut SourceValues, history: MachineHistory) {
+    for (key, variable) in &values.empty_list_variables {
+        if values.revision.values.contains_key(key.name()) {
+            continue;
+        }
         // Muster 0.1.0 read an empty variable as an empty list, and a machine that has run may rely on that.
         let meaning = if history == MachineHistory::HasRun {
-            local.set(key, Value::List(Vec::new()), SetBy::Environment(name.clone()));
+            values.local.set(*key, Value::List(Vec::new()), SetBy::Environment(variable.clone()));
             format!(
                 "as an empty {}, as in Muster 0.1.0. Remove it, and what the files set counts",
                 key.name()
@@ -184,136 +277,84 @@ pub fn load_with(
         } else {
             "as not set".to_owned()
         };
-        notes.push(format!("the environment variable {name} is empty, and counts {meaning}"));
+        values.notes.push(format!("the environment variable {variable} is empty, and counts {meaning}"));
     }
-    let permanent =
-        if history == MachineHistory::HasRun { read_permanent(k3s_files, &places, &local) } else { None };
-    let has_database = permanent.as_ref().is_some_and(|flags| flags.contains_key(DATABASE_FLAG));
-    let sources = Sources {
-        local,
-        inherited,
-        imported,
-        overrides,
-        k3s_file: read_k3s_file(k3s_files, root),
-        permanent,
-    };
-    let effective = sources.resolve(&revision);
-    let merged = &effective.merged;
+}
 
-    // Stop early if the configuration directory is missing, because all further errors would only follow from that.
-    let is_missing_directory =
-        |doubt: &ConfigError| matches!(doubt, ConfigError::NoDirectory { .. }) && !history.tolerates(doubt);
-    if !problems.is_empty() || doubts.iter().any(is_missing_directory) {
-        problems.extend(doubts.into_iter().filter(|doubt| !history.tolerates(doubt)));
-        return Err(ConfigErrors { problems, shown: list_masked_settings(merged), fingerprint });
-    }
-    let mut tokens = TokenReader {
-        places: &places,
-        merged,
-        fingerprint: &mut fingerprint,
-        problems: Vec::new(),
-        doubts: Vec::new(),
-    };
-    let cluster_token = tokens.read_cluster_token(env);
-    let is_worker = matches!(cluster_token, Some((GroupToken::Worker(_), _)));
-    if is_worker {
-        tokens.refuse_server_secrets();
-    }
-    let previous = if is_worker { None } else { tokens.read_from_key(Key::PreviousTokenFile, token::parse) };
-    let (cluster_token, previous) = follow_rotation(&mut tokens, cluster_token, previous);
-    let parse_server_token = |text: &str| token::parse_k3s(text, K3sUser::Server);
-    let k3s = if is_worker { None } else { tokens.read_from_key(Key::K3sTokenFile, parse_server_token) };
-    let k3s_agent =
-        tokens.read_from_key(Key::K3sAgentTokenFile, |text| token::parse_k3s(text, K3sUser::Agent));
-    for key in [
-        Key::DiscoveryHetznerTokenFile,
-        Key::DiscoveryOpenstackSecretFile,
-        Key::DiscoveryDigitaloceanTokenFile,
-    ] {
-        tokens.check_cloud_secret(key);
-    }
-    let mut other_problems = tokens.problems;
-    doubts.append(&mut tokens.doubts);
-
-    let mut shown_settings =
-        vec![token_row(cluster_token.as_ref().map(|(token, source)| (token, source.to_string())))];
-    let source = cluster_token.as_ref().map(|(_, source)| source.clone());
-    let secrets = cluster_token.map(|(token, _)| Secrets { token, previous, k3s, k3s_agent });
-    // A node name in k3s's own `config.yaml` is shown and checked, but only in a copy of the values. It must not become
-    // a setting, because a member keeps the name that it has.
+/// Checks the node name in k3s's own `config.yaml`, if there is one. Returns a copy of the values with that name, only
+/// for display: the name must not become a setting, because a member keeps the name that it has.
+fn check_k3s_node_name(
+    k3s_files: &dyn K3sFiles,
+    places: &Places,
+    merged: &Merged,
+    doubts: &mut Vec<ConfigError>,
+) -> Merged {
     let mut with_node_name = merged.clone();
-    if let Some((name, place)) = inherited::node_name(k3s_files, &places, merged) {
+    if let Some((name, place)) = inherited::node_name(k3s_files, places, merged) {
         with_node_name.set(Key::NodeName, Value::Text(name.clone()), place);
         if let Err(reason) = super::node_name(&name) {
             let value = format!("\"{}\"", shortened(&name));
             doubts.push(ConfigError::unfit(&with_node_name, Key::NodeName, value, reason.to_string()));
         }
     }
-    shown_settings.extend(list_masked_settings(&with_node_name));
-    let mut remarks: Vec<Remark> = check::remarks::all(merged).collect();
-    notes.extend(remarks.iter().map(|remark| remark.text.clone()));
-    let (checked_settings, value_doubts) = check::settings(merged, secrets);
-    doubts.extend(value_doubts);
-    let (tolerated, refused): (Vec<_>, Vec<_>) =
-        doubts.into_iter().partition(|doubt| history.tolerates(doubt));
-    other_problems.extend(refused);
-    let insecure_files: Vec<_> = tolerated.iter().filter_map(ConfigError::describe_insecure_file).collect();
-    notes.extend(
-        tolerated.iter().filter(|doubt| doubt.describe_insecure_file().is_none()).map(ConfigError::note),
-    );
-    remarks.extend(tolerated.iter().filter_map(Remark::of_error));
-    match (checked_settings, source) {
-        (Ok(mut settings), Some(token_source)) if other_problems.is_empty() => {
-            if has_database && settings.k3s.datastore.is_none() {
-                let reason = "this machine's cluster is in an external database, for life. Put the section \
-                              [k3s.datastore] back. k3s keeps running";
-                let problem = ConfigError::refused(merged, Key::DatastoreKind, "\"\"".into(), reason);
-                return Err(ConfigErrors { problems: vec![problem], shown: shown_settings, fingerprint });
-            }
-            effective.write_flags_into(&mut settings.k3s);
-            let Effective { values, overridden, permanent_warning, .. } = effective;
-            Ok(Loaded {
-                settings,
-                values,
-                shown: shown_settings,
-                token_source,
-                fingerprint,
-                notes,
-                doubtful_values: remarks,
-                overridden,
-                permanent_warning,
-                insecure_files,
-                revision,
-                sources,
-            })
-        }
-        (checked_settings, _) => {
-            let mut problems = checked_settings.err().unwrap_or_default();
-            problems.extend(other_problems);
-            Err(ConfigErrors { problems, shown: shown_settings, fingerprint })
-        }
-    }
+    with_node_name
 }
 
-/// Returns the current token and the other one that is still accepted. They differ from the configured ones if the
-/// cluster has rotated its token since.
-fn follow_rotation(
-    tokens: &mut TokenReader<'_>,
-    cluster_token: Option<(GroupToken, TokenSource)>,
-    previous: Option<Secret>,
-) -> (Option<(GroupToken, TokenSource)>, Option<Secret>) {
-    match cluster_token {
-        Some((GroupToken::Cluster(token), source)) => {
-            let next = read_next_token(tokens, &next_token_file::FILE).filter(|next| next.supersedes(&token));
-            let (token, other) = next.map_or((token, None), |next| next.tokens());
-            (Some((GroupToken::Cluster(token), source)), previous.or(other))
-        }
-        Some((GroupToken::Worker(token), source)) => {
+/// The problem that the cluster is in an external database, which the settings no longer name.
+fn find_removed_database(sources: &Sources, settings: &Settings, merged: &Merged) -> Option<ConfigError> {
+    let has_database = sources.permanent.as_ref().is_some_and(|flags| flags.contains_key(DATABASE_FLAG));
+    if !has_database || settings.k3s.datastore.is_some() {
+        return None;
+    }
+    let reason = "this machine's cluster is in an external database, for life. Put the section \
+                  [k3s.datastore] back. k3s keeps running";
+    Some(ConfigError::refused(merged, Key::DatastoreKind, "\"\"".into(), reason))
+}
+
+/// Reads all tokens. Returns `None` if the cluster token is missing or wrong, but still records the problems of the
+/// others.
+fn read_secrets(tokens: &mut TokenReader<'_>, env: &Env) -> Option<(Secrets, TokenSource)> {
+    let mut cluster_token = tokens.read_cluster_token(env);
+    let is_worker = matches!(cluster_token, Some((GroupToken::Worker(_), _)));
+    if is_worker {
+        tokens.refuse_server_secrets();
+    }
+    let mut previous =
+        if is_worker { None } else { tokens.read_from_key(Key::PreviousTokenFile, token::parse) };
+    if let Some((token, _)) = &mut cluster_token {
+        let also_accepted = follow_rotation(tokens, token);
+        previous = previous.or(also_accepted);
+    }
+
+    let parse_server_token = |text: &str| token::parse_k3s(text, K3sUser::Server);
+    let parse_agent_token = |text: &str| token::parse_k3s(text, K3sUser::Agent);
+    let k3s = if is_worker { None } else { tokens.read_from_key(Key::K3sTokenFile, parse_server_token) };
+    let k3s_agent = tokens.read_from_key(Key::K3sAgentTokenFile, parse_agent_token);
+    tokens.check_cloud_secret(Key::DiscoveryHetznerTokenFile);
+    tokens.check_cloud_secret(Key::DiscoveryOpenstackSecretFile);
+    tokens.check_cloud_secret(Key::DiscoveryDigitaloceanTokenFile);
+
+    let (token, source) = cluster_token?;
+    Some((Secrets { token, previous, k3s, k3s_agent }, source))
+}
+
+/// Replaces the `configured` token if the cluster has rotated it since. While a rotation is under way, returns the
+/// second token that is accepted.
+fn follow_rotation(tokens: &mut TokenReader<'_>, configured: &mut GroupToken) -> Option<Secret> {
+    match configured {
+        GroupToken::Cluster(token) => {
             let next =
-                read_next_token(tokens, &next_token_file::WORKER_FILE).filter(|next| next.replaces(&token));
-            (Some((GroupToken::Worker(next.map_or(token, |next| next.token)), source)), previous)
+                read_next_token(tokens, &next_token_file::FILE).filter(|next| next.supersedes(token))?;
+            let (current, also_accepted) = next.tokens();
+            *token = current;
+            also_accepted
         }
-        None => (None, previous),
+        GroupToken::Worker(token) => {
+            let next =
+                read_next_token(tokens, &next_token_file::WORKER_FILE).filter(|next| next.replaces(token))?;
+            *token = next.token;
+            None
+        }
     }
 }
 
@@ -459,8 +500,7 @@ pub fn load_without_token_with(
 pub(super) fn load_unchecked(k3s_files: &dyn K3sFiles, root: &Path, env: &Env, flags: &Flags) -> Effective {
     let places = Places::of(root, env, flags);
     let mut stamps = SourceStamps::default();
-    let SourceValues { merged: local, revision, imported, overrides, .. } =
-        places.merge(env, flags, &mut stamps);
+    let SourceValues { local, revision, imported, overrides, .. } = places.merge(env, flags, &mut stamps);
     let inherited = Inherited::read(k3s_files, &places, &local, &mut stamps).unwrap_or_default();
     let k3s_file = read_k3s_file(k3s_files, root);
     Sources { local, inherited, imported, overrides, k3s_file, permanent: None }.resolve(&revision)
@@ -471,8 +511,8 @@ struct TokenReader<'a> {
     places: &'a Places,
     merged: &'a Merged,
     fingerprint: &'a mut SourceStamps,
-    problems: Vec<ConfigError>,
-    doubts: Vec<ConfigError>,
+    problems: &'a mut Vec<ConfigError>,
+    doubts: &'a mut Vec<ConfigError>,
 }
 
 impl TokenReader<'_> {
@@ -482,26 +522,27 @@ impl TokenReader<'_> {
         let allows_worker_token = self.merged.is_never_server();
         let parse = |text: &str| GroupToken::parse(text, allows_worker_token);
         if let Some(path) = self.merged.text(Key::TokenFile) {
-            return Some((self.read_from_key(Key::TokenFile, parse)?, TokenSource::File(path.into())));
+            let token = self.read_from_key(Key::TokenFile, parse)?;
+            return Some((token, TokenSource::File(path.into())));
         }
         if let Some(directory) = &env.credentials {
             let what = format!("the systemd credential {CREDENTIAL}");
             match self.read(&directory.join(CREDENTIAL), what, parse) {
                 // A unit uses `SetCredential=muster.token:` to mark the credential as optional.
                 None | Some(Err(ConfigError::Token { source: TokenError::Empty, .. })) => {}
-                Some(token) => return Some((self.accept(token)?, TokenSource::Credential)),
+                Some(token) => return self.ok_or_record(token).map(|token| (token, TokenSource::Credential)),
             }
         }
         if let Some(text) = &env.token {
             let what = "the token in the environment variable MUSTER_TOKEN".to_owned();
             let token = self.parse(text.expose(), what, parse);
-            return Some((self.accept(token)?, TokenSource::Environment));
+            return self.ok_or_record(token).map(|token| (token, TokenSource::Environment));
         }
         let path = self.merged.state_dir().join("token");
-        let absent =
-            ConfigError::NoToken { kept: path.clone(), lone: check::is_standalone_machine(self.merged) };
+        let is_standalone = check::is_standalone_machine(self.merged);
+        let absent = ConfigError::NoToken { path: path.clone(), is_standalone };
         let token = self.read(&path, format!("the token in {}", path.display()), parse);
-        Some((self.accept(token.unwrap_or(Err(absent)))?, TokenSource::Generated(path)))
+        self.ok_or_record(token.unwrap_or(Err(absent))).map(|token| (token, TokenSource::Generated(path)))
     }
 
     /// Rejects the secrets of servers on a machine with a worker token: no worker needs them.
@@ -518,20 +559,18 @@ impl TokenReader<'_> {
     /// The token in the file that a key names. `None` if it names no file, or if the token is wrong, which is
     /// recorded as a problem.
     fn read_from_key<T>(&mut self, key: Key, parse: impl FnOnce(&str) -> Result<T, TokenError>) -> Option<T> {
-        // The check of values reports a relative path.
+        // A relative path is skipped here, because the check of the values refuses it.
         let path = self.merged.text(key).map(Path::new).filter(|path| path.has_root())?;
         let place = self.merged.origin(key);
         let absent = ConfigError::TokenAbsent { key: key.name(), path: path.to_owned(), place };
         let token = self.read(path, format!("the token in {} ({})", path.display(), key.name()), parse);
-        self.accept(token.unwrap_or(Err(absent)))
+        self.ok_or_record(token.unwrap_or(Err(absent)))
     }
 
     /// Checks the permissions of a file with a cloud's API secret. Its content is not checked, because the file is
     /// read at each lookup and may appear later.
     fn check_cloud_secret(&mut self, key: Key) {
-        let Some(path) = self.merged.text(key).map(Path::new).filter(|path| path.has_root()) else {
-            return;
-        };
+        let Some(path) = self.merged.text(key).map(Path::new).filter(|path| path.has_root()) else { return };
         let real_path = self.places.under_root(path);
         self.fingerprint.watch(&real_path);
         if let Ok((_, Some(insecure))) = token_file::read(&real_path, self.places.trusted()) {
@@ -551,8 +590,9 @@ impl TokenReader<'_> {
         self.fingerprint.watch(&real_path);
         match token_file::read(&real_path, self.places.trusted()) {
             Ok((text, insecure)) => {
-                self.doubts
-                    .extend(insecure.map(|insecure| access_error(what.clone(), path, &real_path, insecure)));
+                if let Some(insecure) = insecure {
+                    self.doubts.push(access_error(what.clone(), path, &real_path, insecure));
+                }
                 Some(self.parse(&text, what, parse))
             }
             Err(TokenUnread::Absent) => None,
@@ -585,7 +625,7 @@ impl TokenReader<'_> {
     }
 
     /// Returns the token, or records its problem.
-    fn accept<T>(&mut self, token: Result<T, ConfigError>) -> Option<T> {
+    fn ok_or_record<T>(&mut self, token: Result<T, ConfigError>) -> Option<T> {
         token.map_err(|problem| self.problems.push(problem)).ok()
     }
 }

@@ -108,13 +108,13 @@ pub enum ConfigError {
     #[error(
         "there is no cluster token. Copy that of the other machines into a file of mode 0600, and name the file as `token-file`. For a new \
          cluster, `muster token new` makes one: once, for all machines. Looked for `token-file`, the systemd credential `muster.token`, the environment variable MUSTER_TOKEN and {}",
-        kept.display()
+        path.display()
     )]
     NoToken {
         /// The file in which a single machine saves the token that it generates.
-        kept: PathBuf,
+        path: PathBuf,
         /// Whether this is a single machine, which may generate its token.
-        lone: bool,
+        is_standalone: bool,
     },
     #[error("cannot save the settings that come from k3s's own files")]
     SaveInherited { source: muster_sys::edge::fs::FsError },
@@ -175,10 +175,8 @@ pub(super) const MAX_PROBLEMS: usize = 20;
 
 pub(super) fn shortened(value: &str) -> String {
     const MAX_CHARACTERS: usize = 300;
-    value
-        .char_indices()
-        .nth(MAX_CHARACTERS)
-        .map_or_else(|| value.to_owned(), |(end, _)| format!("{}…", &value[..end]))
+    let Some((end, _)) = value.char_indices().nth(MAX_CHARACTERS) else { return value.to_owned() };
+    format!("{}…", &value[..end])
 }
 
 /// The errors of a load: the first problem of each file, or every value that the check refused. It also has
@@ -206,18 +204,15 @@ impl ConfigErrors {
     /// Where a single machine without a token may make its own: set only when nothing else is wrong.
     pub fn path_for_generated_token(&self) -> Option<&PathBuf> {
         match self.problems.as_slice() {
-            [ConfigError::NoToken { kept, lone: true }] => Some(kept),
+            [ConfigError::NoToken { path, is_standalone: true }] => Some(path),
             _ => None,
         }
     }
 
     /// The reason that Muster reports while it is parked.
     pub fn why(&self) -> Why {
-        Why::new(
-            Rule::ConfigurationRefused,
-            self.to_string(),
-            "correct what is named; Muster reads it again when a file changes, and nothing is \
-             lost meanwhile",
-        )
+        let next = "correct what is named; Muster reads it again when a file changes, and nothing is \
+                    lost meanwhile";
+        Why::new(Rule::ConfigurationRefused, self.to_string(), next)
     }
 }

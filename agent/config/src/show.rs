@@ -26,20 +26,19 @@ pub struct ShownSetting {
 
 /// Every key, in the order of the table of keys.
 pub(super) fn list_masked_settings(merged: &Merged) -> Vec<ShownSetting> {
-    Key::ALL
-        .iter()
-        .map(|&key| {
-            let (value, origin) = match merged.get(key) {
-                Some(set) => (masked_json(key, &set.value), set.origin.to_string()),
-                None if key == Key::Founders => {
-                    let (votes, why) = default_votes(merged);
-                    (votes.into(), format!("default, {why}"))
-                }
-                None => (Json::Null, "default".into()),
-            };
-            ShownSetting { key: key.name().to_owned(), value, origin }
-        })
-        .collect()
+    let mut rows = Vec::new();
+    for &key in Key::ALL {
+        let (value, origin) = match merged.get(key) {
+            Some(set) => (masked_json(key, &set.value), set.origin.to_string()),
+            None if key == Key::Founders => {
+                let (votes, why) = default_votes(merged);
+                (votes.into(), format!("default, {why}"))
+            }
+            None => (Json::Null, "default".into()),
+        };
+        rows.push(ShownSetting { key: key.name().to_owned(), value, origin });
+    }
+    rows
 }
 
 /// The masked row of the token, from the token and the name of its source. A worker token is labelled as such.
@@ -67,7 +66,9 @@ pub(super) fn masked_text(key: Key, text: &str) -> String {
 fn default_votes(merged: &Merged) -> (Option<u64>, &'static str) {
     let servers = merged.whole_number(Key::Servers);
     match merged.whole_number(Key::Machines).map(|machines| machines / 2 + 1) {
-        Some(votes) if Some(votes) > servers => (Some(votes), "more than half of machines"),
+        Some(majority) if servers.is_none_or(|servers| majority > servers) => {
+            (Some(majority), "more than half of machines")
+        }
         _ => (servers, "as many as servers"),
     }
 }
@@ -106,16 +107,7 @@ pub(super) fn masked(name: &str, value: &Json) -> Json {
         return MASK.into();
     }
     match value {
-        Json::String(text) => {
-            let mut arguments = text.split(',').filter_map(|argument| argument.split_once('='));
-            // If any argument in `a=1,b=2` is a secret, everything after the first `=` is masked.
-            match text.split_once('=') {
-                Some((first_name, _)) if arguments.any(|(name, _)| suggests_secret(name)) => {
-                    format!("{}={MASK}", masked_url(first_name)).into()
-                }
-                _ => masked_url(text).into(),
-            }
-        }
+        Json::String(text) => masked_arguments(text).into(),
         // An item has no name, so only its content can show that it is a secret.
         Json::Array(items) => items.iter().map(|item| masked("", item)).collect(),
         Json::Object(table) => {
@@ -125,11 +117,20 @@ pub(super) fn masked(name: &str, value: &Json) -> Json {
     }
 }
 
+/// If any argument in `a=1,b=2` may be a secret, masks everything after the first `=`.
+fn masked_arguments(text: &str) -> String {
+    let mut arguments = text.split(',').filter_map(|argument| argument.split_once('='));
+    let has_secret = arguments.any(|(name, _)| suggests_secret(name));
+    match text.split_once('=') {
+        Some((first_name, _)) if has_secret => format!("{}={MASK}", masked_url(first_name)),
+        _ => masked_url(text),
+    }
+}
+
 fn suggests_secret(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    ["token", "secret", "pass", "key", "auth", "credential", "endpoint", "env"]
-        .iter()
-        .any(|word| name.contains(word))
+    let words = ["token", "secret", "pass", "key", "auth", "credential", "endpoint", "env"];
+    words.iter().any(|word| name.contains(word))
 }
 
 /// Escapes control characters as Rust does, to keep a text on one line.

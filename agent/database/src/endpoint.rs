@@ -75,23 +75,27 @@ impl DatabaseAddress {
         if database.is_empty() {
             return Some("The database's name is missing. Give one, such as k3s.".to_owned());
         }
-        match kind {
-            DatabaseKind::Postgres if *database != database.to_lowercase() => Some(format!(
+        if *kind == DatabaseKind::Postgres && *database != database.to_lowercase() {
+            return Some(format!(
                 "k3s uses PostgreSQL databases with lower-case names only: it would take {:?} for {database:?}. \
                  Use a database with a lower-case name.",
                 database.to_lowercase()
-            )),
-            DatabaseKind::Mysql if user.contains(':') => Some(format!(
+            ));
+        }
+        if *kind == DatabaseKind::Mysql && user.contains(':') {
+            return Some(format!(
                 "k3s cannot sign in to MySQL as {user:?}: it takes what follows the colon for the password. \
                  Use a user without a colon."
-            )),
-            _ => database.chars().find(|c| matches!(c, '/' | '?' | '%' | '#' | '"' | '`' | '\\')).map(|c| {
-                format!(
-                    "k3s cannot use the database {database:?}: its name has a {c}. \
-                     Use a name of letters, digits, - and _."
-                )
-            }),
+            ));
         }
+        let is_forbidden = |c: &char| matches!(c, '/' | '?' | '%' | '#' | '"' | '`' | '\\');
+        if let Some(forbidden) = database.chars().find(is_forbidden) {
+            return Some(format!(
+                "k3s cannot use the database {database:?}: its name has a {forbidden}. \
+                 Use a name of letters, digits, - and _."
+            ));
+        }
+        None
     }
 }
 

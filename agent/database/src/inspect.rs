@@ -7,7 +7,7 @@ use muster_core::types::Known;
 use super::backup::read_backup_time;
 use super::revision::{read_last_raise, read_revision};
 use super::session::{Session, with_deadline};
-use super::sql::{ServerInfo, SqlError, SqlErrorKind, SqlRow};
+use super::sql::{SqlError, SqlErrorKind};
 use super::{DatabaseAddress, keys, namespace};
 
 /// The newest version of each bootstrap row, in which k3s saves a cluster's CAs and private keys. A range is used
@@ -49,8 +49,8 @@ pub async fn inspect(address: &DatabaseAddress, token: &str) -> Known<DatabaseSe
     .await
 }
 
-async fn inspect_missing_database(address: &DatabaseAddress) -> Result<DatabaseSeen, SqlError> {
-    let empty_database = |release, faults| DatabaseSeen {
+fn empty_database(release: String, faults: Vec<Fault>) -> DatabaseSeen {
+    DatabaseSeen {
         keys: Keys::None,
         cluster: None,
         founder: None,
@@ -61,73 +61,82 @@ async fn inspect_missing_database(address: &DatabaseAddress) -> Result<DatabaseS
         raised_revision: 0,
         encrypts_secrets: None,
         was_restored: false,
-    };
+    }
+}
+
+async fn inspect_missing_database(address: &DatabaseAddress) -> Result<DatabaseSeen, SqlError> {
     let mut session = match Session::open_server(address).await {
         Ok(session) => session,
         // The user may not connect outside the missing database, and so cannot create it.
         Err(sql_error) if sql_error.kind == SqlErrorKind::Denied => {
             let fault =
                 Fault::Missing(format!("create the database {}: {}", address.database, sql_error.text));
-            return Ok(empty_database(String::new(), vec![fault]));
+            let unknown_release = String::new();
+            return Ok(empty_database(unknown_release, vec![fault]));
         }
         Err(sql_error) => return Err(sql_error),
     };
     let server = session.inspect_server_without_database().await;
     session.close().await;
-    server.map(|server| {
-        // Here a lacking privilege means that the missing database cannot be created.
-        let faults = server.faults.into_iter().map(|fault| match fault {
-            Fault::Rights(what) => Fault::Missing(what),
-            fault => fault,
-        });
-        empty_database(server.release, faults.collect())
-    })
+    let server = server?;
+
+    // Here a lacking privilege means that the missing database cannot be created.
+    let faults = server.faults.into_iter().map(|fault| match fault {
+        Fault::Rights(what) => Fault::Missing(what),
+        fault => fault,
+    });
+    Ok(empty_database(server.release, faults.collect()))
 }
 
 async fn inspect_existing_database(session: &mut Session, token: &str) -> Result<DatabaseSeen, SqlError> {
     let server = session.inspect_server().await?;
+    let mut seen = empty_database(server.release, server.faults);
     let mut bootstrap_rows = Vec::new();
-    let mut revision = 0;
-    // After a restore, Muster raises kine's revision counter. This is the value to which it last did so.
-    let mut raised_revision = 0;
-    let (mut cluster, mut encrypts) = (None, None);
     if server.has_kine_table {
-        let answer = session.query(BOOTSTRAP_QUERY, &[]).await?;
-        bootstrap_rows.extend(answer.iter().map(|row| keys::BootstrapRow {
-            name: row.text(0),
-            deleted: row.is_true(1),
-            has_keys: row.is_true(2),
-        }));
-        revision = read_revision(session).await?;
-        raised_revision = read_last_raise(session).await?;
-        encrypts =
-            session.query(SECRET_QUERY, &[]).await?.first().map(|row| row.bytes(0) == Some(ENCRYPTED_PREFIX));
-        let is_deleted = |row: &SqlRow| row.is_true(0);
-        cluster = match session.query(NAMESPACE_QUERY, &[]).await?.first() {
-            Some(row) if !is_deleted(row) => {
-                let unknown_format =
-                    "its namespace kube-system is stored in a form that Muster does not know";
-                Some(row.bytes(1).and_then(namespace::uid).ok_or(unknown_format)?)
-            }
-            _ => None,
-        };
+        bootstrap_rows = read_bootstrap_rows(session).await?;
+        seen.revision = read_revision(session).await?;
+        seen.raised_revision = read_last_raise(session).await?;
+        seen.encrypts_secrets = are_secrets_encrypted(session).await?;
+        seen.cluster = read_cluster_uid(session).await?;
     }
-    let founder = if server.has_founder_table { read_founder(session).await? } else { None };
-    let backed_up_unix = if server.has_backup_table { read_backup_time(session).await } else { None };
-    let keys = keys::classify(token, &bootstrap_rows).ok_or("k3s refuses the form of the cluster token")?;
-    let ServerInfo { faults, release, .. } = server;
-    Ok(DatabaseSeen {
-        keys,
-        cluster,
-        encrypts_secrets: encrypts,
-        founder,
-        backed_up_unix,
-        faults,
-        release,
-        revision,
-        raised_revision,
-        was_restored: false,
-    })
+    if server.has_founder_table {
+        seen.founder = read_founder(session).await?;
+    }
+    if server.has_backup_table {
+        seen.backed_up_unix = read_backup_time(session).await;
+    }
+    seen.keys = keys::classify(token, &bootstrap_rows).ok_or("k3s refuses the form of the cluster token")?;
+    Ok(seen)
+}
+
+async fn read_bootstrap_rows(session: &mut Session) -> Result<Vec<keys::BootstrapRow>, SqlError> {
+    let rows = session.query(BOOTSTRAP_QUERY, &[]).await?;
+    let bootstrap_rows = rows.iter().map(|row| keys::BootstrapRow {
+        name: row.text(0),
+        deleted: row.is_true(1),
+        has_keys: row.is_true(2),
+    });
+    Ok(bootstrap_rows.collect())
+}
+
+/// `None` while the cluster has no Secret.
+async fn are_secrets_encrypted(session: &mut Session) -> Result<Option<bool>, SqlError> {
+    let rows = session.query(SECRET_QUERY, &[]).await?;
+    Ok(rows.first().map(|row| row.bytes(0) == Some(ENCRYPTED_PREFIX)))
+}
+
+/// The UID of the namespace `kube-system`, if it exists.
+async fn read_cluster_uid(session: &mut Session) -> Result<Option<String>, SqlError> {
+    let rows = session.query(NAMESPACE_QUERY, &[]).await?;
+    let Some(row) = rows.first() else { return Ok(None) };
+    let is_deleted = row.is_true(0);
+    if is_deleted {
+        return Ok(None);
+    }
+    match row.bytes(1).and_then(namespace::uid) {
+        Some(uid) => Ok(Some(uid)),
+        None => Err("its namespace kube-system is stored in a form that Muster does not know".into()),
+    }
 }
 
 /// The machine that may create the cluster here.

@@ -11,6 +11,9 @@ use mysql_async::{ClientIdentity, Conn, DriverError, OptsBuilder, Params, SslOpt
 use super::sql::{self, Cell, NO_ROW_ERROR, ServerInfo, SqlError, SqlErrorKind, SqlRow};
 use super::{DatabaseAddress, tls};
 
+const MAX_PACKET_BYTES: usize = 16 << 20;
+const IDLE_TIMEOUT_SECONDS: usize = 60;
+
 pub(super) struct MysqlSession {
     connection: DropOnThread<Conn>,
     address: DatabaseAddress,
@@ -38,21 +41,7 @@ impl<T: Send + 'static> DropOnThread<T> {
 impl MysqlSession {
     /// Connects to the server, with or without a database.
     pub(super) async fn open(address: &DatabaseAddress, database: Option<&str>) -> Result<Self, SqlError> {
-        let encryption = match tls::read_cas(address)? {
-            None => None,
-            Some(authorities) => {
-                let roots = authorities.iter().map(|ca| ca.to_vec().into()).collect();
-                let identity = match &address.client_certificate {
-                    None => None,
-                    Some((certificate, key)) => Some(ClientIdentity::new(
-                        tls::read_file(certificate)?.into(),
-                        tls::read_file(key)?.into(),
-                    )),
-                };
-                let options = SslOpts::default().with_disable_built_in_roots(true).with_root_certs(roots);
-                Some(options.with_client_identity(identity))
-            }
-        };
+        let encryption = read_tls_options(address)?;
         let addresses: Vec<_> = sql::resolve_host(address).await?.iter().map(SocketAddr::ip).collect();
         let options = OptsBuilder::default()
             .ip_or_hostname(&address.host)
@@ -65,8 +54,9 @@ impl MysqlSession {
             .prefer_socket(false)
             .stmt_cache_size(0)
             // The driver would otherwise query the server for these two.
-            .max_allowed_packet(Some(16 << 20))
-            .wait_timeout(Some(60));
+            .max_allowed_packet(Some(MAX_PACKET_BYTES))
+            .wait_timeout(Some(IDLE_TIMEOUT_SECONDS));
+        // The caller may time out and drop this future, which may already own a connection.
         let mut opening = DropOnThread(Some(Conn::new(options)));
         let opened = opening.get_mut()?.await;
         // The future has finished, so it can be dropped here, without a thread.
@@ -100,9 +90,9 @@ impl MysqlSession {
         };
         match prepared.map_err(|error| sql_error(&self.address, &error)) {
             Err(sql_error) if sql_error.kind == SqlErrorKind::Denied => Ok(false),
-            // A missing table or database is not a permission error.
             Err(sql_error) if sql_error.kind == SqlErrorKind::Other => Err(sql_error),
-            _ => Ok(true),
+            // The remaining errors, such as a missing table or database, are not about permissions.
+            Ok(()) | Err(_) => Ok(true),
         }
     }
 
@@ -120,58 +110,96 @@ impl MysqlSession {
         server.has_kine_table = tables.contains("kine");
         server.has_founder_table = tables.contains("muster_founder");
         server.has_backup_table = tables.contains("muster_backup");
-        let differs_only_in_case = |name: &&String| name.eq_ignore_ascii_case("kine") && *name != "kine";
-        server
-            .faults
-            .extend(tables.iter().filter(differs_only_in_case).cloned().map(Fault::NameDiffersInCase));
-        let writes: &[&str] = if server.has_kine_table { &KINE_WRITES } else { &[] };
-        for statement in writes {
-            if !self.is_permitted(statement).await? {
-                server.faults.push(Fault::Rights("write to the table kine".to_owned()));
-                break;
+
+        for table in tables {
+            if table.eq_ignore_ascii_case("kine") && table != "kine" {
+                server.faults.push(Fault::NameDiffersInCase(table));
             }
         }
+        if server.has_kine_table && !self.may_write_kine_table().await? {
+            server.faults.push(Fault::Rights("write to the table kine".to_owned()));
+        }
         Ok(server)
+    }
+
+    async fn may_write_kine_table(&mut self) -> Result<bool, SqlError> {
+        for statement in KINE_WRITES {
+            if !self.is_permitted(statement).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// The part of `inspect_server` that also works if the configured database does not exist.
     pub(super) async fn inspect_server_without_database(&mut self) -> Result<ServerInfo, SqlError> {
         let database = self.address.database.clone();
         let rows = self.query(SERVER_QUERY, &[]).await?;
-        // The columns: 0 the version, 1 and 2 the connection limits (0 is unlimited), 3 whether names ignore case.
         let row = rows.first().ok_or(NO_ROW_ERROR)?;
-        let lowest_limit =
-            [row.number(1), row.number(2)].into_iter().flatten().filter(|limit| *limit > 0).min();
+        let version = row.text(0);
+        let connection_limits = [row.number(1), row.number(2)];
+        let names_ignore_case = row.is_true(3);
+
+        // A limit of 0 means unlimited.
+        let lowest_limit = connection_limits.into_iter().flatten().filter(|limit| *limit > 0).min();
         let mut faults = Vec::from_iter(sql::check_connection_limit(lowest_limit));
+        let setting_faults = self.check_settings().await?;
+        faults.extend(setting_faults);
+        if !names_ignore_case {
+            for row in self.query(DATABASES_QUERY, &[&database]).await? {
+                let name = row.text(0);
+                if name != database {
+                    faults.push(Fault::NameDiffersInCase(name));
+                }
+            }
+        }
+        let escaped_name = database.replace('`', "``");
+        if !self.is_permitted(&format!("CREATE TABLE `{escaped_name}`.muster_rights (id INTEGER)")).await? {
+            faults.push(Fault::Rights(format!("create tables in the database {database}")));
+        }
+        Ok(ServerInfo { release: release(&version), faults, ..ServerInfo::default() })
+    }
+
+    /// The faults in the server's global variables.
+    async fn check_settings(&mut self) -> Result<Vec<Fault>, SqlError> {
         let mut settings = BTreeMap::new();
         for row in self.query(SETTINGS_QUERY, &[]).await? {
             settings.insert(row.text(0).to_ascii_lowercase(), row.text(1));
         }
         let is_on =
             |name: &str| settings.get(name).is_some_and(|value| !matches!(value.as_str(), "OFF" | "0"));
-        let id_step = settings.get("auto_increment_increment").and_then(|step| step.parse().ok());
-        faults.extend(id_step.filter(|step| *step > 1).map(Fault::AutoIncrementStep));
-        faults.extend(is_on("innodb_snapshot_isolation").then_some(Fault::Isolation));
+
+        let mut faults = Vec::new();
+        let id_step = settings.get("auto_increment_increment").and_then(|step| step.parse::<u64>().ok());
+        if let Some(step) = id_step
+            && step > 1
+        {
+            faults.push(Fault::AutoIncrementStep(step));
+        }
+        if is_on("innodb_snapshot_isolation") {
+            faults.push(Fault::Isolation);
+        }
         if is_on("read_only") {
             faults.push(Fault::Rights("write: the server takes no writes, as a replica does".to_owned()));
         }
-        // Names that differ only in case can be confused, unless `lower_case_table_names` (column 3) is set.
-        if !row.is_true(3) {
-            let names = self.query(DATABASES_QUERY, &[&database]).await?;
-            faults.extend(
-                names
-                    .iter()
-                    .map(|row| row.text(0))
-                    .filter(|name| *name != database)
-                    .map(Fault::NameDiffersInCase),
-            );
-        }
-        let name = database.replace('`', "``");
-        if !self.is_permitted(&format!("CREATE TABLE `{name}`.muster_rights (id INTEGER)")).await? {
-            faults.push(Fault::Rights(format!("create tables in the database {database}")));
-        }
-        Ok(ServerInfo { release: release(&row.text(0)), faults, ..ServerInfo::default() })
+        Ok(faults)
     }
+}
+
+/// `None` for an unencrypted connection.
+fn read_tls_options(address: &DatabaseAddress) -> Result<Option<SslOpts>, SqlError> {
+    let Some(authorities) = tls::read_cas(address)? else { return Ok(None) };
+    let roots = authorities.iter().map(|ca| ca.to_vec().into()).collect();
+    let identity = match &address.client_certificate {
+        None => None,
+        Some((certificate, key)) => {
+            let certificate = tls::read_file(certificate)?;
+            let key = tls::read_file(key)?;
+            Some(ClientIdentity::new(certificate.into(), key.into()))
+        }
+    };
+    let options = SslOpts::default().with_disable_built_in_roots(true).with_root_certs(roots);
+    Ok(Some(options.with_client_identity(identity)))
 }
 
 const SERVER_QUERY: &str = "

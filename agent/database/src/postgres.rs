@@ -222,8 +222,13 @@ impl PostgresSession {
         );
         if has_kine_table {
             let rows = self.query(COLLATION_QUERY, &[]).await?;
-            let wrong_collation = rows.first().filter(|row| !row.is_true(0)).map(|row| row.text(1));
-            faults.extend(wrong_collation.map(Fault::Collation));
+            if let Some(row) = rows.first() {
+                let sorts_bytewise = row.is_true(0);
+                let collation = row.text(1);
+                if !sorts_bytewise {
+                    faults.push(Fault::Collation(collation));
+                }
+            }
         }
         // If the server sees another port than this client uses, something relays the connection.
         let may_be_behind_pooler = client_port != Some(self.local_port.into());
@@ -242,27 +247,34 @@ impl PostgresSession {
     /// Whether a connection pooler in front of the server loses prepared statements between transactions. That
     /// breaks k3s, which prepares each statement once per connection.
     async fn forgets_statements(&mut self) -> bool {
-        let pooler_test = async {
-            let mut other = PostgresSession::open(&self.address, &self.address.database).await.ok()?;
-            let prepared =
-                drive(&self.address, &mut self.connection, self.client.prepare(BACKEND_QUERY)).await;
-            let Ok(prepared) = prepared else { return Some(true) };
-            let backend = self.query_backend_prepared(&prepared).await;
-            // Occupy a backend with a transaction on the second connection. If a pooler hands out the backend that
-            // prepared the statement, the next run gets another backend, and fails unless the pooler prepares it again.
-            // A pooler that pools by statement refuses `BEGIN` itself.
-            let forgets = match (backend, other.execute_simple("BEGIN").await) {
-                (Ok(backend), Ok(())) if other.query_backend().await.ok()? == backend => {
-                    self.query_backend_prepared(&prepared).await.is_err()
-                }
-                (backend, begun) => backend.is_err() || begun.is_err(),
-            };
-            let _ = other.execute_simple("ROLLBACK").await;
-            other.close().await;
-            Some(forgets)
+        let outcome = tokio::time::timeout(POOLER_TEST_TIMEOUT, self.run_pooler_test()).await;
+        // A timeout or a failure of the second connection is no fault: a pooler that gives each client its own
+        // backend may have none left.
+        matches!(outcome, Ok(Ok(true)))
+    }
+
+    /// Prepares a statement, lets a second connection occupy the backend that prepared it, and runs it again.
+    /// Returns true if the statement was lost, and an error if the second connection failed.
+    async fn run_pooler_test(&mut self) -> Result<bool, SqlError> {
+        let mut second = PostgresSession::open(&self.address, &self.address.database).await?;
+        let prepared = drive(&self.address, &mut self.connection, self.client.prepare(BACKEND_QUERY)).await;
+        let Ok(prepared) = prepared else { return Ok(true) };
+        let first_run = self.query_backend_prepared(&prepared).await;
+        // An open transaction occupies a backend.
+        let transaction = second.execute_simple("BEGIN").await;
+
+        let is_lost = match (first_run, transaction) {
+            (Ok(own_backend), Ok(())) => {
+                let is_own_backend_taken = second.query_backend().await? == own_backend;
+                // The next run then gets another backend, and fails unless the pooler prepares the statement there.
+                is_own_backend_taken && self.query_backend_prepared(&prepared).await.is_err()
+            }
+            // The statement was lost before its first run, or the pooler pools by statement and so refuses `BEGIN`.
+            _ => true,
         };
-        // A timeout is no fault: a pooler that gives each client its own backend may have none left.
-        tokio::time::timeout(POOLER_TEST_TIMEOUT, pooler_test).await.ok().flatten() == Some(true)
+        let _ = second.execute_simple("ROLLBACK").await;
+        second.close().await;
+        Ok(is_lost)
     }
 
     async fn query_backend_prepared(&mut self, prepared: &Statement) -> Result<String, SqlError> {
@@ -283,11 +295,17 @@ impl PostgresSession {
         let database = self.address.database.clone();
         let rows = self.query(MISSING_DATABASE_QUERY, &[&database]).await?;
         let row = rows.first().ok_or(NO_ROW_ERROR)?;
-        let mut faults = Vec::from_iter(sql::check_connection_limit(row.number(1)));
-        if !row.is_true(2) {
+        let connection_limit = row.number(1);
+        let may_create_databases = row.is_true(2);
+        let lookalike_name = row.text(3);
+
+        let mut faults = Vec::from_iter(sql::check_connection_limit(connection_limit));
+        if !may_create_databases {
             faults.push(Fault::Rights(format!("create the database {database}")));
         }
-        faults.extend(Some(row.text(3)).filter(|name| !name.is_empty()).map(Fault::NameDiffersInCase));
+        if !lookalike_name.is_empty() {
+            faults.push(Fault::NameDiffersInCase(lookalike_name));
+        }
         Ok(ServerInfo { release: read_release(row), faults, ..ServerInfo::default() })
     }
 }

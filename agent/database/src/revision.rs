@@ -36,7 +36,8 @@ pub async fn raise_revision(address: &DatabaseAddress, last_seen: i64) -> Known<
         };
         let revision = read_revision(&mut session).await;
         session.close().await;
-        raised.and(revision)
+        raised?;
+        revision
     })
     .await
 }
@@ -66,13 +67,16 @@ async fn raise_in_session(session: &mut Session, kind: DatabaseKind, last_seen: 
         );
         session.query(&advance_sequence, &[]).await?;
     }
+
     // Insert a gap row, which kine hides from clients. Unlike kine's own gap rows it is not marked as deleted, so
     // it survives compaction and tells servers that are off now about the restore.
     let insert_gap_row = format!(
         "INSERT INTO kine (id, name, created, deleted, create_revision, prev_revision, lease)
          SELECT {target}, 'gap-{target}', 0, 0, 0, 0, 0 FROM (SELECT max(id) AS top FROM kine) AS rows_there WHERE top < {last_seen}"
     );
+    // `create` accepts that another server has just inserted the same row.
     session.create(&insert_gap_row).await?;
+
     // Mark every revision but the newest as compacted, so that older watches restart. k3s starts from the newest.
     let mark_compacted = "UPDATE kine SET prev_revision = (SELECT one_before FROM (SELECT max(id) - 1 AS one_before FROM kine) AS newest)
                      WHERE name = 'compact_rev_key'";

@@ -125,20 +125,22 @@ impl AsyncWrite for EncryptedStream {
     }
 }
 
-/// Searches the chain of causes for a TLS error, and explains it. `None` if the connection failed for another reason.
+/// Searches an error and its chain of causes for a TLS error.
+fn find_tls_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
+    if let Some(tls_error) = error.downcast_ref::<rustls::Error>() {
+        return Some(tls_error);
+    }
+    // An I/O error's `source` skips the error that it wraps.
+    if let Some(wrapped) = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+        return find_tls_error(wrapped);
+    }
+    let cause = error.source()?;
+    find_tls_error(cause)
+}
+
+/// Explains a TLS error. `None` if the connection failed for another reason.
 pub(super) fn explain_error(address: &DatabaseAddress, error: &(dyn Error + 'static)) -> Option<String> {
-    let mut next = Some(error);
-    let error = loop {
-        let error = next?;
-        if let Some(found) = error.downcast_ref::<rustls::Error>() {
-            break found;
-        }
-        // An I/O error's `source` skips the error that it wraps.
-        next = match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
-            Some(inner) => Some(inner),
-            None => error.source(),
-        };
-    };
+    let error = find_tls_error(error)?;
     let rustls::Error::InvalidCertificate(why) = error else { return Some(format!("TLS failed: {error}")) };
     let file = address.ca_file().unwrap_or_default();
     Some(match why {

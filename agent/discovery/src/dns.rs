@@ -58,7 +58,7 @@ impl Source for Dns {
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
         // Create a new resolver each time, because resolv.conf changes with the network, and a resolver's cache
         // would only add to the TTL.
-        let resolver = resolver(&self.settings)?;
+        let resolver = build_resolver(&self.settings)?;
         let mut lookups = tokio::task::JoinSet::new();
         for name in &self.settings.names {
             let name = name.clone();
@@ -67,38 +67,43 @@ impl Source for Dns {
             let port = self.port;
             lookups.spawn(async move { query.resolve(&name, port).await });
         }
-        let (mut found, mut errors) = (Found::default(), Vec::new());
-        let mut valid_until: Option<Instant> = None;
-        let mut is_fresh = false;
+
+        let mut answers = Vec::new();
+        let mut errors = Vec::new();
         while let Some(lookup) = lookups.join_next().await {
             match lookup {
-                Ok(Ok(answer)) => {
-                    is_fresh |= answer.is_fresh;
-                    valid_until =
-                        Some(valid_until.map_or(answer.valid_until, |at| at.min(answer.valid_until)));
-                    found.addresses.extend(answer.addresses);
-                    errors.extend(answer.errors);
-                }
+                Ok(Ok(answer)) => answers.push(answer),
                 Ok(Err(failure)) => errors.push(failure.cause),
-                Err(error) => errors.push(error.to_string()),
+                Err(task_error) => errors.push(task_error.to_string()),
             }
         }
-        errors.sort_unstable();
-        let errors = muster_core::types::brief(&errors.join("; "));
-        // If only cached answers are left, report a failure, so that the caller does not take them for fresh.
-        if !is_fresh {
-            return Err(Failure::new(errors));
-        }
-        found.addresses.sort_unstable();
-        found.addresses.dedup();
-        found.addresses.truncate(MAX_PER_SOURCE);
-        found.valid_for = valid_until.map(|at| at.saturating_duration_since(Instant::now()).min(MAX_TTL));
-        found.note = (!errors.is_empty()).then_some(errors);
-        Ok(found)
+        combine_answers(answers, errors)
     }
 }
 
-fn resolver(settings: &DnsSettings) -> Result<TokioResolver, Failure> {
+/// Combines the answers for all configured names. `errors` are those of the names without an answer.
+fn combine_answers(answers: Vec<DnsAnswer>, mut errors: Vec<String>) -> Result<Found, Failure> {
+    errors.extend(answers.iter().flat_map(|answer| answer.errors.clone()));
+    errors.sort_unstable();
+    let error_text = muster_core::types::brief(&errors.join("; "));
+    // If only cached answers are left, report a failure, so that the caller does not take them for fresh.
+    if !answers.iter().any(|answer| answer.is_fresh) {
+        return Err(Failure::new(error_text));
+    }
+
+    let first_expiry = answers.iter().map(|answer| answer.valid_until).min();
+    let valid_for = first_expiry.map(|at| at.saturating_duration_since(Instant::now()).min(MAX_TTL));
+
+    let mut addresses: Vec<SocketAddr> = answers.into_iter().flat_map(|answer| answer.addresses).collect();
+    addresses.sort_unstable();
+    addresses.dedup();
+    addresses.truncate(MAX_PER_SOURCE);
+
+    let note = (!error_text.is_empty()).then_some(error_text);
+    Ok(Found { addresses, valid_for, note, ..Found::default() })
+}
+
+fn build_resolver(settings: &DnsSettings) -> Result<TokioResolver, Failure> {
     let mut builder = if settings.servers.is_empty() {
         TokioResolver::builder_tokio()
             .map_err(|error| Failure::new(format!("the name servers of this machine: {error}")))?
@@ -127,14 +132,23 @@ struct DnsQuery {
     is_ipv6: bool,
 }
 
+/// The target of an SRV record. The fields are in the order by which targets are sorted.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SrvTarget {
+    priority: u16,
+    host: String,
+    port: u16,
+}
+
 impl DnsQuery {
     /// Resolves a name, as SRV if it begins with `_`. Falls back to the last good answer if that fails.
     async fn resolve(&self, name: &str, port: u16) -> Result<DnsAnswer, Failure> {
-        if name.starts_with('_') {
-            let answer = self.resolve_srv(name).await;
-            return self.or_cached(name, name, answer);
+        if !name.starts_with('_') {
+            return self.resolve_host(name, port).await;
         }
-        self.resolve_host(name, port).await
+        let answer = self.resolve_srv(name).await;
+        let cache_key = name;
+        self.cache_or_fall_back(cache_key, name, answer)
     }
 
     /// Resolves each target of an SRV name. A target that fails keeps its cached addresses, and affects no other.
@@ -143,28 +157,25 @@ impl DnsQuery {
             Ok(lookup) => lookup,
             Err(error) => return self.empty_or_error(name, &error).await,
         };
-        let mut targets: Vec<(u16, String, u16)> = lookup
-            .answers()
-            .iter()
-            .filter_map(|record| match &record.data {
-                RData::SRV(srv) => Some((srv.priority, srv.target.to_string(), srv.port)),
-                _ => None,
-            })
-            // A target of `.` means that the service does not exist.
-            .filter(|(_, target, port)| target != "." && *port != 0)
-            .collect();
+        let mut targets: Vec<SrvTarget> =
+            lookup.answers().iter().filter_map(|record| parse_srv_target(&record.data)).collect();
         targets.sort_unstable();
         targets.dedup();
+
         let mut answer = fresh_answer(Vec::new(), lookup.valid_until().into());
-        let mut hosts = Vec::new();
-        for (_, target, port) in targets.iter().take(MAX_SRV_TARGETS) {
-            hosts.push(self.resolve_host(target, *port).await);
+        if targets.is_empty() {
+            return Ok(answer);
         }
         if targets.len() > MAX_SRV_TARGETS {
-            let left = targets.len() - MAX_SRV_TARGETS;
-            answer.errors.push(format!("{name}: {left} targets above {MAX_SRV_TARGETS} are left out"));
+            let excess = targets.len() - MAX_SRV_TARGETS;
+            answer.errors.push(format!("{name}: {excess} targets above {MAX_SRV_TARGETS} are left out"));
         }
-        answer.is_fresh = hosts.is_empty() || hosts.iter().flatten().any(|host| host.is_fresh);
+
+        let mut hosts = Vec::new();
+        for target in targets.iter().take(MAX_SRV_TARGETS) {
+            hosts.push(self.resolve_host(&target.host, target.port).await);
+        }
+        answer.is_fresh = hosts.iter().any(|host| host.as_ref().is_ok_and(|host| host.is_fresh));
         for host in hosts {
             match host {
                 Ok(host) => {
@@ -180,47 +191,50 @@ impl DnsQuery {
                 }
             }
         }
-        if answer.is_fresh || !answer.addresses.is_empty() {
-            return Ok(answer);
+
+        let have_all_targets_failed = !answer.is_fresh && answer.addresses.is_empty();
+        if have_all_targets_failed {
+            return Err(Failure::new(answer.errors.join("; ")));
         }
-        Err(Failure::new(answer.errors.join("; ")))
+        Ok(answer)
     }
 
     /// The addresses of a name, or its last good ones when it fails.
     async fn resolve_host(&self, name: &str, port: u16) -> Result<DnsAnswer, Failure> {
-        let key = format!("{name}:{port}");
         let kind = if self.is_ipv6 { RecordType::AAAA } else { RecordType::A };
-        let lookup = match self.resolver.lookup(absolute(name), kind).await {
-            Ok(lookup) => lookup,
-            Err(error) => return self.or_cached(&key, name, self.empty_or_error(name, &error).await),
+        let answer = match self.resolver.lookup(absolute(name), kind).await {
+            Ok(lookup) => {
+                let ips = lookup.answers().iter().filter_map(|record| parse_ip(&record.data));
+                let addresses = ips.take(MAX_PER_SOURCE).map(|ip| SocketAddr::new(ip, port)).collect();
+                Ok(fresh_answer(addresses, lookup.valid_until().into()))
+            }
+            Err(error) => self.empty_or_error(name, &error).await,
         };
-        let ip = |data: &RData| match data {
-            RData::A(a) => Some(IpAddr::V4(a.0)),
-            RData::AAAA(aaaa) => Some(IpAddr::V6(aaaa.0)),
-            _ => None,
-        };
-        let ips = lookup.answers().iter().filter_map(|record| ip(&record.data));
-        let addresses = ips.take(MAX_PER_SOURCE).map(|ip| SocketAddr::new(ip, port)).collect();
-        self.or_cached(&key, name, Ok(fresh_answer(addresses, lookup.valid_until().into())))
+        let cache_key = format!("{name}:{port}");
+        self.cache_or_fall_back(&cache_key, name, answer)
     }
 
-    /// Caches a good answer under `key`, or replaces a failure by the cached answer. `name` is for messages.
-    fn or_cached(
+    /// Stores a good answer in the cache, or replaces a failure by the cached answer. `name` is for messages.
+    fn cache_or_fall_back(
         &self,
-        key: &str,
+        cache_key: &str,
         name: &str,
         answer: Result<DnsAnswer, Failure>,
     ) -> Result<DnsAnswer, Failure> {
-        let cause = match answer {
+        match answer {
             Ok(answer) => {
-                self.cache.store(key, &answer.addresses, answer.answered_at);
-                return Ok(answer);
+                self.cache.store(cache_key, &answer.addresses, answer.answered_at);
+                Ok(answer)
             }
-            Err(cause) => format!("{name}: {cause}"),
-        };
-        let (addresses, answered_at) = self.cache.last_answer(key).ok_or_else(|| Failure::new(&cause))?;
-        let errors = vec![answer_cache::stale_answer_note(&cause, answered_at)];
-        Ok(DnsAnswer { addresses, valid_until: Instant::now(), answered_at, is_fresh: false, errors })
+            Err(failure) => {
+                let cause = format!("{name}: {failure}");
+                let Some((addresses, answered_at)) = self.cache.last_answer(cache_key) else {
+                    return Err(Failure::new(cause));
+                };
+                let errors = vec![answer_cache::stale_answer_note(&cause, answered_at)];
+                Ok(DnsAnswer { addresses, valid_until: Instant::now(), answered_at, is_fresh: false, errors })
+            }
+        }
     }
 
     /// Handles a lookup that returned an error. A name without records is a valid, empty answer. The resolver
@@ -246,6 +260,24 @@ impl DnsQuery {
             }
         }
         Err(Failure::new("its aliases lead in a circle, or further than eight names"))
+    }
+}
+
+fn parse_srv_target(data: &RData) -> Option<SrvTarget> {
+    let RData::SRV(srv) = data else { return None };
+    let host = srv.target.to_string();
+    // A target of `.` means that the service does not exist.
+    if host == "." || srv.port == 0 {
+        return None;
+    }
+    Some(SrvTarget { priority: srv.priority, host, port: srv.port })
+}
+
+fn parse_ip(data: &RData) -> Option<IpAddr> {
+    match data {
+        RData::A(a) => Some(IpAddr::V4(a.0)),
+        RData::AAAA(aaaa) => Some(IpAddr::V6(aaaa.0)),
+        _ => None,
     }
 }
 

@@ -35,41 +35,56 @@ impl Source for Static {
     }
 
     async fn lookup(&mut self, _context: &LookupContext) -> Result<Found, Failure> {
-        let (mut addresses, mut cached_addresses, mut errors) = (Vec::new(), Vec::new(), Vec::new());
+        let mut addresses = Vec::new();
         let mut lookups = tokio::task::JoinSet::new();
         for seed in &self.seeds {
             match seed.clone() {
                 Seed::Address(address) => addresses.push(address),
-                Seed::Name(name, port) => drop(lookups.spawn(async move {
-                    let resolved = resolve(&name, port).await;
-                    (format!("{name}:{port}"), resolved.map_err(|cause| format!("{name}: {cause}")))
-                })),
-            }
-        }
-        while let Some(resolved) = lookups.join_next().await {
-            match resolved {
-                Ok((name, Ok(found))) => {
-                    self.cache.store(&name, &found, Instant::now());
-                    addresses.extend(found);
+                Seed::Name(name, port) => {
+                    lookups.spawn(async move {
+                        let result = resolve(&name, port).await;
+                        (name, port, result)
+                    });
                 }
-                Ok((name, Err(cause))) => match self.cache.last_answer(&name) {
-                    Some((found, answered_at)) => {
-                        cached_addresses.extend(found);
-                        errors.push(answer_cache::stale_answer_note(&cause, answered_at));
-                    }
-                    None => errors.push(cause),
-                },
-                Err(error) => errors.push(error.to_string()),
             }
         }
+
+        let mut cached_addresses = Vec::new();
+        let mut errors = Vec::new();
+        while let Some(lookup) = lookups.join_next().await {
+            let (name, port, result) = match lookup {
+                Ok(finished) => finished,
+                Err(task_error) => {
+                    errors.push(task_error.to_string());
+                    continue;
+                }
+            };
+            let cache_key = format!("{name}:{port}");
+            match result {
+                Ok(resolved) => {
+                    self.cache.store(&cache_key, &resolved, Instant::now());
+                    addresses.extend(resolved);
+                }
+                Err(error) => {
+                    let mut cause = format!("{name}: {error}");
+                    if let Some((cached, answered_at)) = self.cache.last_answer(&cache_key) {
+                        cached_addresses.extend(cached);
+                        cause = answer_cache::stale_answer_note(&cause, answered_at);
+                    }
+                    errors.push(cause);
+                }
+            }
+        }
+
         errors.sort_unstable();
-        let errors = muster_core::types::brief(&errors.join("; "));
+        let error_text = muster_core::types::brief(&errors.join("; "));
         // If only cached addresses are left, report a failure, so that the caller does not take them for fresh.
         if addresses.is_empty() {
-            return Err(Failure::new(errors));
+            return Err(Failure::new(error_text));
         }
         addresses.extend(cached_addresses);
-        Ok(Found { addresses, note: (!errors.is_empty()).then_some(errors), ..Found::default() })
+        let note = (!error_text.is_empty()).then_some(error_text);
+        Ok(Found { addresses, note, ..Found::default() })
     }
 }
 

@@ -8,6 +8,8 @@ use super::{Failure, Found, MAX_PER_SOURCE};
 
 /// The longest list that is read, in bytes.
 pub const MAX_LIST_BYTES: usize = 1 << 20;
+/// How much of an invalid line a message quotes.
+const MAX_QUOTED_CHARS: usize = 60;
 
 /// Parses a list. An entry is `address`, `address:port`, `[v6]:port`, the same as a JSON string, or a JSON
 /// object with `address` and an optional `port`. A line may have several, separated by commas or spaces. A
@@ -17,35 +19,56 @@ pub const MAX_LIST_BYTES: usize = 1 << 20;
 /// peers" as an empty list does.
 pub fn parse(text: &str, port: u16) -> Result<Found, Failure> {
     let text = text.trim_start_matches('\u{feff}').trim();
-    let json_array = if text.starts_with('[') { parse_json(text, port) } else { None };
-    let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
-    // Each line with its addresses, or with `None` if it is invalid.
-    let parsed_lines: Vec<(&str, Option<Vec<SocketAddr>>)> = match json_array {
-        Some(addresses) => vec![(text, Some(addresses))],
-        None => lines.filter(|line| !line.is_empty()).map(|line| (line, parse_line(line, port))).collect(),
-    };
-    let mut invalid_lines = parsed_lines.iter().filter(|(_, found)| found.is_none()).map(|(line, _)| line);
-    let invalid_note = invalid_lines.next().map(|first| {
-        let first: String = first.chars().take(60).collect();
-        match invalid_lines.count() + 1 {
-            1 => format!("1 line is not an address: {first:?}"),
-            count => format!("{count} lines are not addresses, the first: {first:?}"),
+    let ParsedList { mut addresses, invalid_lines } = parse_list(text, port);
+
+    let mut notes = Vec::new();
+    if let Some(note) = describe_invalid_lines(&invalid_lines) {
+        if addresses.is_empty() {
+            return Err(Failure::new(note));
         }
-    });
-    let mut addresses: Vec<SocketAddr> =
-        parsed_lines.into_iter().filter_map(|(_, found)| found).flatten().collect();
-    if addresses.is_empty()
-        && let Some(invalid_note) = &invalid_note
-    {
-        return Err(Failure::new(invalid_note));
+        notes.push(note);
     }
-    let excess = addresses.len().saturating_sub(MAX_PER_SOURCE);
-    addresses.truncate(MAX_PER_SOURCE);
-    let excess_note = (excess > 0)
-        .then(|| format!("only the first {MAX_PER_SOURCE} addresses are used, {excess} more are left out"));
-    let notes: Vec<String> = [invalid_note, excess_note].into_iter().flatten().collect();
+    if addresses.len() > MAX_PER_SOURCE {
+        let excess = addresses.len() - MAX_PER_SOURCE;
+        notes.push(format!("only the first {MAX_PER_SOURCE} addresses are used, {excess} more are left out"));
+        addresses.truncate(MAX_PER_SOURCE);
+    }
+
     let note = (!notes.is_empty()).then(|| muster_core::types::brief(&notes.join("; ")));
     Ok(Found { addresses, note, ..Found::default() })
+}
+
+#[derive(Default)]
+struct ParsedList<'a> {
+    addresses: Vec<SocketAddr>,
+    invalid_lines: Vec<&'a str>,
+}
+
+/// Reads the text as one JSON array if it is one, and otherwise line by line.
+fn parse_list(text: &str, port: u16) -> ParsedList<'_> {
+    if text.starts_with('[')
+        && let Some(addresses) = parse_json(text, port)
+    {
+        return ParsedList { addresses, invalid_lines: Vec::new() };
+    }
+
+    let mut list = ParsedList::default();
+    let uncommented = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
+    for line in uncommented.filter(|line| !line.is_empty()) {
+        match parse_line(line, port) {
+            Some(addresses) => list.addresses.extend(addresses),
+            None => list.invalid_lines.push(line),
+        }
+    }
+    list
+}
+
+fn describe_invalid_lines(lines: &[&str]) -> Option<String> {
+    let first: String = lines.first()?.chars().take(MAX_QUOTED_CHARS).collect();
+    Some(match lines.len() {
+        1 => format!("1 line is not an address: {first:?}"),
+        count => format!("{count} lines are not addresses, the first: {first:?}"),
+    })
 }
 
 /// The addresses of one line; none if a part of it is not an address.

@@ -59,32 +59,29 @@ impl Source for Mdns {
     }
 
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
-        // Restart the daemon if this node's address has changed.
-        if self.running.as_ref().is_some_and(|running| running.own_address != context.own_address) {
-            self.running = None;
+        if let Some(running) = &self.running
+            && running.own_address == context.own_address
+        {
+            return Ok(Found { addresses: running.peer_addresses(), ..Found::default() });
         }
-        let running = match self.running.take() {
-            Some(running) => self.running.insert(running),
-            None => {
-                let started = self.start_daemon(context.own_address).map_err(Failure::new)?;
-                let running = self.running.insert(started);
-                let deadline = tokio::time::Instant::now() + FIRST_LOOKUP_TIMEOUT;
-                while tokio::time::Instant::now() < deadline
-                    && running.addresses(context.own_address).is_empty()
-                {
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                }
-                running
-            }
-        };
-        Ok(Found { addresses: running.addresses(context.own_address), ..Found::default() })
+
+        // This is the first lookup, or this node's address has changed. Stop any old daemon before the new one starts.
+        self.running = None;
+        let started = self.start_daemon(context.own_address).map_err(Failure::new)?;
+        let running = self.running.insert(started);
+
+        let deadline = tokio::time::Instant::now() + FIRST_LOOKUP_TIMEOUT;
+        while tokio::time::Instant::now() < deadline && running.peer_addresses().is_empty() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(Found { addresses: running.peer_addresses(), ..Found::default() })
     }
 }
 
 impl RunningDaemon {
-    fn addresses(&self, own_address: SocketAddr) -> Vec<SocketAddr> {
+    fn peer_addresses(&self) -> Vec<SocketAddr> {
         let peers = lock(&self.peers);
-        peers.values().copied().filter(|address| *address != own_address).collect()
+        peers.values().copied().filter(|address| *address != self.own_address).collect()
     }
 }
 
@@ -95,20 +92,10 @@ impl Mdns {
         daemon.disable_interface(IfKind::All).context("mDNS")?;
         daemon.enable_interface(IfKind::Addr(own.ip())).context("mDNS")?;
         if self.announce {
-            let name: [u8; 16] = clock::random()?;
-            let nonce = clock::random()?;
-            let sealed =
-                seal_note(&self.keys, &self.cluster, nonce, own).context("the address cannot be sealed")?;
-            let name = hex::encode(name);
-            let text = URL_SAFE_NO_PAD.encode(sealed);
-            let host = format!("{name}.local.");
-            let properties = [(PROPERTY, text.as_str())];
-            let info = ServiceInfo::new(SERVICE, &name, &host, own.ip(), own.port(), &properties[..]);
-            let mut info = info.context("mDNS")?;
-            // A name of 128 random bits needs no probing for others of that name.
-            info.set_requires_probe(false);
-            daemon.register(info).context("mDNS")?;
+            let announcement = self.build_announcement(own)?;
+            daemon.register(announcement).context("mDNS")?;
         }
+
         let events = daemon.browse(SERVICE).context("mDNS")?;
         let peers = Peers::default();
         let (shared_peers, keys, cluster) = (Arc::clone(&peers), self.keys.clone(), self.cluster.clone());
@@ -123,6 +110,25 @@ impl Mdns {
             .context("mDNS")?;
         Ok(RunningDaemon { daemon, own_address: own, peers })
     }
+
+    /// A service with a random name, whose TXT record holds this node's encrypted address.
+    fn build_announcement(&self, own: SocketAddr) -> anyhow::Result<ServiceInfo> {
+        let random_name: [u8; 16] = clock::random()?;
+        let name = hex::encode(random_name);
+        let host = format!("{name}.local.");
+
+        let nonce = clock::random()?;
+        let sealed =
+            seal_note(&self.keys, &self.cluster, nonce, own).context("the address cannot be sealed")?;
+        let text = URL_SAFE_NO_PAD.encode(sealed);
+        let properties = [(PROPERTY, text.as_str())];
+
+        let mut service =
+            ServiceInfo::new(SERVICE, &name, &host, own.ip(), own.port(), &properties[..]).context("mDNS")?;
+        // A name of 128 random bits needs no probing for others of that name.
+        service.set_requires_probe(false);
+        Ok(service)
+    }
 }
 
 fn on_event(peers: &mut BTreeMap<String, SocketAddr>, event: ServiceEvent, keys: &GossipKeys, cluster: &str) {
@@ -136,7 +142,9 @@ fn on_event(peers: &mut BTreeMap<String, SocketAddr>, event: ServiceEvent, keys:
                 peers.insert(service.fullname.clone(), address);
             }
         }
-        ServiceEvent::ServiceRemoved(_, name) => drop(peers.remove(&name)),
+        ServiceEvent::ServiceRemoved(_, name) => {
+            peers.remove(&name);
+        }
         _ => {}
     }
 }

@@ -29,74 +29,77 @@ pub struct Candidate {
     pub age: Duration,
 }
 
-/// An answer's age in minutes, and its origin. Lower is better.
-type Rank = (u64, Origin);
-
-/// The answers that name one address.
-struct Mentions<'a> {
-    best_rank: Rank,
-    sources: Vec<(Rank, &'a str)>,
-    lowest_age: Duration,
+/// How good an answer is. Lower is better: the newer one wins, and within a minute the more trusted one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    age_minutes: u64,
+    origin: Origin,
 }
 
-/// Lists each possible peer of this node's address family once, at most [`MAX_CANDIDATES`] in all.
-/// The newest answers come first (by the minute), then those with the more trusted origin. If there are too many,
-/// each source first gets an equal share, so that one source's long list cannot crowd out the others.
+impl SourceAnswer<'_> {
+    fn rank(&self) -> Rank {
+        Rank { age_minutes: self.age.as_secs() / 60, origin: self.origin }
+    }
+
+    /// Its addresses that can be a peer's, with IPv4-mapped addresses turned into plain IPv4.
+    fn peer_addresses(&self, own_address: SocketAddr) -> BTreeSet<SocketAddr> {
+        let canonical = |address: &SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
+        self.addresses.iter().map(canonical).filter(|address| is_peer(*address, own_address)).collect()
+    }
+}
+
+/// Lists each possible peer of this node's address family once, by the rank of the best answer that names it.
 pub fn merge(answers: &[SourceAnswer<'_>], own_address: SocketAddr) -> Vec<Candidate> {
-    let mut by_address: BTreeMap<SocketAddr, Mentions<'_>> = BTreeMap::new();
-    let mut source_lists: Vec<BTreeSet<SocketAddr>> = Vec::new();
+    let mut answers_by_address: BTreeMap<SocketAddr, Vec<&SourceAnswer<'_>>> = BTreeMap::new();
+    let mut source_lists = Vec::new();
     for answer in answers {
-        let mut list = BTreeSet::new();
-        let rank = (answer.age.as_secs() / 60, answer.origin);
-        for address in answer.addresses {
-            let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-            if !is_peer(address, own_address) {
-                continue;
-            }
-            list.insert(address);
-            let first_mention = Mentions { best_rank: rank, sources: Vec::new(), lowest_age: answer.age };
-            let mentions = by_address.entry(address).or_insert(first_mention);
-            mentions.best_rank = mentions.best_rank.min(rank);
-            mentions.lowest_age = mentions.lowest_age.min(answer.age);
-            if !mentions.sources.contains(&(rank, answer.source)) {
-                mentions.sources.push((rank, answer.source));
-            }
+        let addresses = answer.peer_addresses(own_address);
+        for address in &addresses {
+            answers_by_address.entry(*address).or_default().push(answer);
         }
-        if !list.is_empty() {
-            source_lists.push(list);
+        if !addresses.is_empty() {
+            source_lists.push(addresses);
         }
     }
-    let mut ranked: Vec<_> = by_address.into_iter().collect();
-    ranked.sort_by_key(|(address, mentions)| (mentions.best_rank, *address));
-    if ranked.len() > MAX_CANDIDATES {
-        let share = MAX_CANDIDATES / source_lists.len().max(1);
-        let within_share: BTreeSet<SocketAddr> = source_lists
-            .iter()
-            .flat_map(|list| {
-                ranked.iter().map(|(address, _)| *address).filter(|a| list.contains(a)).take(share)
-            })
-            .collect();
-        let mut room = MAX_CANDIDATES.saturating_sub(within_share.len());
-        ranked.retain(|(address, _)| {
-            let is_within_share = within_share.contains(address);
-            let takes_spare_room = !is_within_share && room > 0;
-            room -= usize::from(takes_spare_room);
-            is_within_share || takes_spare_room
-        });
+
+    // The sort is stable, so addresses of the same rank stay in ascending order.
+    let mut ranked: Vec<_> = answers_by_address.into_iter().collect();
+    ranked.sort_by_key(|(_, answers)| answers.iter().map(|answer| answer.rank()).min());
+    let mut candidates: Vec<Candidate> =
+        ranked.into_iter().map(|(address, answers)| to_candidate(address, answers)).collect();
+
+    if candidates.len() > MAX_CANDIDATES {
+        truncate_fairly(&mut candidates, &source_lists);
     }
-    let names_by_rank = |mut sources: Vec<(Rank, &str)>| {
-        sources.sort_unstable();
-        sources.dedup_by_key(|(_, name)| *name);
-        sources.into_iter().map(|(_, name)| name.to_owned()).collect()
-    };
-    ranked
-        .into_iter()
-        .map(|(address, mentions)| Candidate {
-            address,
-            sources: names_by_rank(mentions.sources),
-            age: mentions.lowest_age,
-        })
-        .collect()
+    candidates
+}
+
+/// `answers` are those that name the address.
+fn to_candidate(address: SocketAddr, mut answers: Vec<&SourceAnswer<'_>>) -> Candidate {
+    answers.sort_by_key(|answer| (answer.rank(), answer.source));
+    let mut sources: Vec<String> = answers.iter().map(|answer| answer.source.to_owned()).collect();
+    sources.dedup();
+
+    let age = answers.iter().map(|answer| answer.age).min().unwrap_or_default();
+    Candidate { address, sources, age }
+}
+
+/// Keeps [`MAX_CANDIDATES`], in their order. Each source first gets an equal share, so that one source's long list
+/// cannot crowd out the others. The remaining places go to the best of the rest.
+fn truncate_fairly(candidates: &mut Vec<Candidate>, source_lists: &[BTreeSet<SocketAddr>]) {
+    let ranked: Vec<SocketAddr> = candidates.iter().map(|candidate| candidate.address).collect();
+    let share = MAX_CANDIDATES / source_lists.len().max(1);
+
+    let mut kept: BTreeSet<SocketAddr> = BTreeSet::new();
+    for list in source_lists {
+        kept.extend(ranked.iter().copied().filter(|address| list.contains(address)).take(share));
+    }
+    for address in ranked {
+        if kept.len() < MAX_CANDIDATES {
+            kept.insert(address);
+        }
+    }
+    candidates.retain(|candidate| kept.contains(&candidate.address));
 }
 
 /// Whether an address can be a peer's: a unicast address of this node's family, but not this node's own.

@@ -19,8 +19,10 @@ use super::merge::{self, SourceAnswer};
 use super::{Facts, Failure, Found, LookupContext, MAX_PER_SOURCE, Origin, Source};
 
 const MAX_GREETINGS_PER_ROUND: usize = 64;
-/// How long a lost peer still counts towards the group's size. Discovery seeks until a majority of that is live.
+/// How long a lost peer still counts as part of the group. Discovery is settled only if most of the group is live.
 const LOST_PEER_LIFETIME: Duration = Duration::from_secs(60 * 60);
+/// While no peer at all is live, the pause between rounds of greetings doubles at most this often.
+const MAX_BACKOFF_STEPS_WHILE_ALONE: u32 = 3;
 
 /// How many machines are expected, which decides when enough peers are known.
 #[derive(Debug, Clone, Copy)]
@@ -53,7 +55,47 @@ struct SourceState {
     addresses: Vec<SocketAddr>,
     facts: Facts,
     answered_at: Option<Instant>,
-    error: Option<String>,
+    /// Why the last lookup failed, or the note that came with its answer.
+    message: Option<String>,
+}
+
+impl SourceState {
+    fn store_answer(&mut self, found: Found) {
+        // A partial answer without addresses does not make the earlier answer any younger.
+        let adds_nothing = found.is_partial && found.addresses.is_empty();
+        if !adds_nothing {
+            self.answered_at = Some(Instant::now());
+        }
+
+        let mut addresses = found.addresses;
+        if found.is_partial {
+            // Keep the earlier addresses, behind the new ones.
+            self.addresses.retain(|earlier| !addresses.contains(earlier));
+            addresses.append(&mut self.addresses);
+        }
+        addresses.truncate(MAX_PER_SOURCE);
+        self.addresses = addresses;
+        self.facts = found.facts;
+
+        if found.note != self.message
+            && let Some(note) = &found.note
+        {
+            tracing::info!(source = %self.name, %note, "a source of peers answered");
+        }
+        self.message = found.note;
+    }
+
+    /// The earlier addresses stay, because a failed lookup never means "no peers".
+    fn store_failure(&mut self, failure: Failure) {
+        if let Some(facts) = failure.facts {
+            self.facts = *facts;
+        }
+        let cause = failure.cause;
+        if self.message.as_ref() != Some(&cause) {
+            tracing::warn!(source = %self.name, %cause, "a source of peers did not answer");
+        }
+        self.message = Some(cause);
+    }
 }
 
 type SourceStates = Arc<Mutex<Vec<SourceState>>>;
@@ -73,7 +115,7 @@ impl Discovery {
             addresses: Vec::new(),
             facts: Facts::default(),
             answered_at: None,
-            error: None,
+            message: None,
         };
         let states: SourceStates =
             Arc::new(Mutex::new(sources.iter().map(|source| state(source.as_ref())).collect()));
@@ -96,7 +138,7 @@ impl Discovery {
                 random: Arc::clone(&inputs.random),
                 changed: Arc::clone(&inputs.changed),
             };
-            tasks.spawn(poller.poll(source));
+            tasks.spawn(poller.run(source));
         }
         let greeter = Greeter {
             states: Arc::clone(&states),
@@ -105,8 +147,9 @@ impl Discovery {
             found_addresses,
             answer_stored,
             greeting_counts: HashMap::new(),
+            last_live_at: BTreeMap::new(),
         };
-        tasks.spawn(greeter.greet());
+        tasks.spawn(greeter.run());
         Self { states, own, _tasks: tasks }
     }
 
@@ -118,7 +161,7 @@ impl Discovery {
             source: state.name.clone(),
             found: state.answered_at.map(|_| state.addresses.len()),
             age_ms: state.answered_at.map(age),
-            error: state.error.clone(),
+            error: state.message.clone(),
         });
         DiscoverySeen {
             group: Default::default(),
@@ -141,6 +184,7 @@ impl Discovery {
 }
 
 struct Poller {
+    /// The position of its source in `states`.
     index: usize,
     states: SourceStates,
     context: LookupContext,
@@ -151,7 +195,7 @@ struct Poller {
 }
 
 impl Poller {
-    async fn poll(mut self, mut source: Box<dyn Source>) {
+    async fn run(mut self, mut source: Box<dyn Source>) {
         let mut backoff_steps = 0;
         loop {
             let answer = lookup_with_timeout(source.as_mut(), &self.context).await;
@@ -164,21 +208,30 @@ impl Poller {
             let pause =
                 pace::pause(&source.kind().pace, backoff_steps, settled, retry_after, (self.random)());
             backoff_steps = if settled { 0 } else { backoff_steps.saturating_add(1) };
-            let next_lookup_at = Instant::now() + pause;
-            // If peers are lost, the search begins at once, unless the source asked for a pause.
-            let not_before = Instant::now() + retry_after.unwrap_or_default();
-            loop {
-                tokio::select! {
-                    () = tokio::time::sleep_until(next_lookup_at) => break,
-                    changed = self.settled.changed(), if settled => {
-                        if changed.is_err() || !*self.settled.borrow_and_update() {
-                            tokio::time::sleep_until(not_before.min(next_lookup_at)).await;
-                            break;
-                        }
+            if settled {
+                self.sleep_while_settled(pause, retry_after).await;
+            } else {
+                tokio::time::sleep(pause).await;
+            }
+        }
+    }
+
+    /// Sleeps for `pause`. The loss of peers ends the sleep early, but not before the source's `retry_after`.
+    async fn sleep_while_settled(&mut self, pause: Duration, retry_after: Option<Duration>) {
+        let latest_end = Instant::now() + pause;
+        let earliest_end = latest_end.min(Instant::now() + retry_after.unwrap_or_default());
+        loop {
+            tokio::select! {
+                () = tokio::time::sleep_until(latest_end) => return,
+                changed = self.settled.changed() => {
+                    let is_still_settled = changed.is_ok() && *self.settled.borrow_and_update();
+                    if !is_still_settled {
+                        break;
                     }
                 }
             }
         }
+        tokio::time::sleep_until(earliest_end).await;
     }
 
     /// Stores the result of a lookup, and wakes the tasks that depend on it.
@@ -186,43 +239,15 @@ impl Poller {
         let mut states = lock(&self.states);
         let Some(state) = states.get_mut(self.index) else { return };
         let previous_facts = state.facts.clone();
-        let previous_error = state.error.clone();
-        let failed = answer.is_err();
         match answer {
-            Ok(mut found) => {
-                // A partial answer without addresses does not make the earlier answer any younger.
-                if !found.is_partial || !found.addresses.is_empty() {
-                    state.answered_at = Some(Instant::now());
-                }
-                if found.is_partial {
-                    state.addresses.retain(|address| !found.addresses.contains(address));
-                    found.addresses.append(&mut state.addresses);
-                }
-                found.addresses.truncate(MAX_PER_SOURCE);
-                state.addresses = found.addresses;
-                state.facts = found.facts;
-                state.error = found.note;
-            }
-            Err(failure) => {
-                // The earlier answer stays: a failed lookup never means "no peers".
-                if let Some(facts) = failure.facts {
-                    state.facts = *facts;
-                }
-                state.error = Some(failure.cause);
-            }
+            Ok(found) => state.store_answer(found),
+            Err(failure) => state.store_failure(failure),
         }
-        if previous_error != state.error
-            && let Some(cause) = &state.error
-        {
-            match failed {
-                true => tracing::warn!(source = %state.name, %cause, "a source of peers did not answer"),
-                false => tracing::info!(source = %state.name, note = %cause, "a source of peers answered"),
-            }
-        }
-        let changed = previous_facts != state.facts;
+        let have_facts_changed = previous_facts != state.facts;
         drop(states);
+
         self.answer_stored.notify_one();
-        if changed {
+        if have_facts_changed {
             self.changed.notify_one();
         }
     }
@@ -252,33 +277,34 @@ struct Greeter {
     found_addresses: mpsc::UnboundedReceiver<SocketAddr>,
     answer_stored: Arc<Notify>,
     greeting_counts: HashMap<SocketAddr, u32>,
+    last_live_at: BTreeMap<NodeId, Instant>,
 }
 
 impl Greeter {
-    async fn greet(mut self) {
-        let mut last_live_at: BTreeMap<NodeId, Instant> = BTreeMap::new();
-        let mut backoff_steps = 0;
+    /// Greets the candidates in rounds, and each new address at once. Also tells the pollers if discovery is settled.
+    async fn run(mut self) {
+        let mut backoff_steps: u32 = 0;
         let mut next_round_at = Instant::now();
-        let mut warned = false;
+        let mut has_warned = false;
         loop {
-            let counts = self.count_peers(&mut last_live_at);
+            let counts = self.refresh_peer_counts();
             let settled = !pace::is_seeking(counts);
             self.settled.send_if_modified(|current| std::mem::replace(current, settled) != settled);
+
             if Instant::now() >= next_round_at {
                 self.greet_candidates(Greet::All);
-                next_round_at = Instant::now()
-                    + if settled {
-                        pace::SETTLED_GREETING_PAUSE
-                    } else {
-                        pace::greeting_pause(backoff_steps)
-                    };
-                // While no peer at all is live, the backoff stops growing after three steps.
-                backoff_steps =
-                    if counts.live == 0 { backoff_steps.min(2) + 1 } else { backoff_steps.saturating_add(1) };
+                let pause =
+                    if settled { pace::SETTLED_GREETING_PAUSE } else { pace::greeting_pause(backoff_steps) };
+                next_round_at = Instant::now() + pause;
+                backoff_steps = backoff_steps.saturating_add(1);
+                if counts.live == 0 {
+                    backoff_steps = backoff_steps.min(MAX_BACKOFF_STEPS_WHILE_ALONE);
+                }
             }
-            if !warned {
-                warned = self.warn_of_a_large_group();
+            if !has_warned {
+                has_warned = self.warn_of_a_large_group();
             }
+
             tokio::select! {
                 () = tokio::time::sleep_until(next_round_at) => {}
                 () = self.answer_stored.notified() => self.greet_candidates(Greet::OnlyNew),
@@ -293,7 +319,7 @@ impl Greeter {
                         return;
                     }
                     // Peers were lost: greet again soon.
-                    if settled && pace::is_seeking(self.count_peers(&mut last_live_at)) {
+                    if settled && pace::is_seeking(self.refresh_peer_counts()) {
                         backoff_steps = 0;
                         next_round_at = Instant::now();
                     }
@@ -302,7 +328,7 @@ impl Greeter {
         }
     }
 
-    /// The candidates that were greeted least often come first.
+    /// Greets the candidates that are not live yet, first those that were greeted least often.
     fn greet_candidates(&mut self, selection: Greet) {
         let states = lock(&self.states);
         let answers: Vec<SourceAnswer> = states
@@ -316,6 +342,7 @@ impl Greeter {
             .collect();
         let candidates = merge::merge(&answers, self.inputs.own);
         drop(states);
+
         self.greeting_counts
             .retain(|address, _| candidates.iter().any(|candidate| candidate.address == *address));
         let count = |address: &SocketAddr| self.greeting_counts.get(address).copied().unwrap_or_default();
@@ -338,35 +365,37 @@ impl Greeter {
         }
     }
 
-    /// Counts the live peers, and those lost within `LOST_PEER_LIFETIME`.
-    fn count_peers(&mut self, last_live_at: &mut BTreeMap<NodeId, Instant>) -> PeerCounts {
+    /// Updates `last_live_at` from gossip. Then counts the live peers, and those lost within `LOST_PEER_LIFETIME`.
+    fn refresh_peer_counts(&mut self) -> PeerCounts {
         let now = Instant::now();
         let view = self.inputs.view.borrow_and_update();
         let mut live = 0;
         for peer in view.peers.values().filter(|peer| peer.live) {
             live += 1;
-            last_live_at.insert(peer.claim.owner.clone(), now);
+            self.last_live_at.insert(peer.claim.owner.clone(), now);
         }
         drop(view);
-        last_live_at.retain(|_, at| now.duration_since(*at) <= LOST_PEER_LIFETIME);
-        let GroupSize { founders, are_founders_listed: listed, servers } = self.inputs.size;
+        self.last_live_at.retain(|_, at| now.duration_since(*at) <= LOST_PEER_LIFETIME);
+        let GroupSize { founders, are_founders_listed, servers } = self.inputs.size;
         // A sole listed founder needs no peer to create the cluster. Count two, so that it still searches for the
         // other machines, which cannot join without it.
-        let founders = if listed { founders.max(2) } else { founders };
-        PeerCounts { live, lost: last_live_at.len() - live, founders, servers }
+        let founders = if are_founders_listed { founders.max(2) } else { founders };
+        PeerCounts { live, lost: self.last_live_at.len() - live, founders, servers }
     }
 
     /// Warns if the cloud's group can grow so large that two sets of founders could each create a cluster. Returns
     /// whether it warned.
     fn warn_of_a_large_group(&self) -> bool {
-        let states = lock(&self.states);
-        let most = muster_core::founding::quorum::voter_limit_for(self.inputs.size.founders);
-        let is_large = |max: &u32| !self.inputs.size.are_founders_listed && *max as usize > most;
-        let large = states.iter().find_map(|state| state.facts.group_max.filter(is_large));
-        if let Some(max) = large {
-            tracing::warn!(max, most, "the group may grow beyond what founders is safe for");
+        if self.inputs.size.are_founders_listed {
+            return false;
         }
-        large.is_some()
+        let safe_size = muster_core::founding::quorum::voter_limit_for(self.inputs.size.founders);
+        let states = lock(&self.states);
+        let mut group_maxima = states.iter().filter_map(|state| state.facts.group_max);
+        let Some(max) = group_maxima.find(|max| *max as usize > safe_size) else { return false };
+
+        tracing::warn!(max, most = safe_size, "the group may grow beyond what founders is safe for");
+        true
     }
 }
 

@@ -10,6 +10,7 @@ use muster_core::config::discovery::{Cidr, SweepNetwork, SweepSettings, is_publi
 use muster_core::discovery::pace::Pace;
 use muster_gossip::Prober;
 use muster_sys::edge::net::netif;
+use tokio::sync::broadcast;
 use tokio::time::Instant;
 
 use super::{Failure, Found, LookupContext, MAX_PER_SOURCE, Origin, Source, SourceKind};
@@ -22,6 +23,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(300);
 /// How far a sweep may fall behind its schedule and still catch up.
 const MAX_BACKLOG: Duration = Duration::from_millis(250);
 const MULTICAST_PROBES: u32 = 3;
+/// The size of a /16, the largest network that may be swept.
+const MAX_NETWORK_SIZE: u64 = 1 << 16;
 
 /// The machine's routing information. Tests replace it.
 pub trait Routes: Send + Sync {
@@ -71,11 +74,14 @@ pub struct SweepOrder {
 impl SweepOrder {
     pub fn over(networks: Vec<Cidr>, seed: u64) -> Self {
         let total: u64 = networks.iter().map(|network| network.host_count()).sum();
-        let mut step = ((seed >> 32) % total.max(1)) | 1;
-        while gcd(step, total.max(1)) != 1 {
+        let modulus = total.max(1);
+        let start = seed % modulus;
+        // The step comes from the upper half of the seed. `| 1` keeps it from being zero.
+        let mut step = ((seed >> 32) % modulus) | 1;
+        while gcd(step, modulus) != 1 {
             step += 1;
         }
-        Self { start: seed % total.max(1), networks, total, step, next: 0 }
+        Self { networks, total, step, start, next: 0 }
     }
 
     /// How many addresses were tried so far, and how many there are.
@@ -110,9 +116,8 @@ fn gcd(a: u64, b: u64) -> u64 {
 #[async_trait]
 impl Source for Sweep {
     fn kind(&self) -> SourceKind {
-        // The timeout allows for a /16, the largest permitted network, at the configured rate.
-        let longest_pass_secs =
-            (1 << 16) * self.settings.networks.len().max(1) as u64 / u64::from(self.settings.rate.max(1));
+        let max_addresses = MAX_NETWORK_SIZE * self.settings.networks.len().max(1) as u64;
+        let longest_pass_secs = max_addresses / u64::from(self.settings.rate.max(1));
         let pace = Pace {
             timeout: Duration::from_secs(longest_pass_secs + 5),
             first_pause: Duration::from_secs(2),
@@ -131,6 +136,14 @@ impl Source for Sweep {
     }
 }
 
+/// How the sending of probes has gone in one lookup.
+#[derive(Default)]
+struct SendOutcome {
+    is_pass_complete: bool,
+    has_sent_any: bool,
+    last_error: Option<String>,
+}
+
 impl Sweep {
     async fn probe_by_multicast(&mut self, context: &LookupContext) -> Result<Found, Failure> {
         let (_, interface) = self.routes.local_network(context.own_address.ip())?;
@@ -143,10 +156,7 @@ impl Sweep {
         for _ in 0..MULTICAST_PROBES {
             let sent = self.prober.probe(source, group).await;
             sent.map_err(|error| Failure::new(format!("multicast to {GROUP}: {error}")))?;
-            let end = Instant::now() + ANSWER_TIMEOUT;
-            while let Ok(answer) = tokio::time::timeout_at(end, answers.recv()).await {
-                record_answer(answer, &mut found.addresses, context);
-            }
+            await_answers(&mut answers, &mut found.addresses, context).await;
         }
         Ok(found)
     }
@@ -154,65 +164,73 @@ impl Sweep {
     /// Probes every IPv4 address. A pass stops once enough peers are known, and the next lookup continues it.
     async fn probe_each_address(&mut self, context: &LookupContext) -> Result<Found, Failure> {
         if self.order.is_none() {
-            self.order = Some(SweepOrder::over(self.networks(context.own_address.ip())?, (self.random)()));
+            let networks = self.networks(context.own_address.ip())?;
+            self.order = Some(SweepOrder::over(networks, (self.random)()));
             self.responders.clear();
         }
         // If enough peers are known at the start, this is the periodic check for a separated half of the group.
         // That pass must not end early, or it would never find the other half.
-        let is_full_pass = *context.has_enough_peers.borrow();
-        let Some(order) = &mut self.order else { return Err(Failure::new("no pass")) };
-        let mut answers = self.prober.subscribe_to_answers();
+        let is_periodic_check = *context.has_enough_peers.borrow();
+        let may_stop_early = || !is_periodic_check && *context.has_enough_peers.borrow();
         let burst_interval =
             Duration::from_secs(1) * PROBES_PER_BURST / self.settings.rate.max(PROBES_PER_BURST);
+
+        let mut answers = self.prober.subscribe_to_answers();
         let mut next_burst = Instant::now();
-        let mut last_error = None;
-        let mut sent = 0_u64;
-        let mut is_pass_complete = false;
-        while !is_pass_complete && (is_full_pass || !*context.has_enough_peers.borrow()) {
+        let mut outcome = SendOutcome::default();
+        while !outcome.is_pass_complete && !may_stop_early() {
             tokio::time::sleep_until(next_burst).await;
             // Catch up after short delays, or a /20 would take too long on a busy machine. Do not after a long
             // pause, because a flood of probes would follow.
-            next_burst = (next_burst + burst_interval)
-                .max(Instant::now().checked_sub(MAX_BACKLOG).unwrap_or(next_burst));
-            for _ in 0..PROBES_PER_BURST {
-                let Some(ip) = order.next() else {
-                    is_pass_complete = true;
-                    break;
-                };
-                let to = SocketAddr::from((ip, self.port));
-                if to.ip() == context.own_address.ip() {
-                    continue;
-                }
-                let Some(source) = self.routes.source_address(to) else {
-                    last_error = Some(format!("no way to {ip}"));
-                    continue;
-                };
-                match self.prober.probe(source, to).await {
-                    Ok(()) => sent += 1,
-                    Err(error) => last_error = Some(format!("{ip}: {error}")),
-                }
-            }
-            while let Ok(answer) = answers.try_recv() {
-                record_answer(Ok(answer), &mut self.responders, context);
+            let backlog_limit = Instant::now().checked_sub(MAX_BACKLOG).unwrap_or(next_burst);
+            next_burst = (next_burst + burst_interval).max(backlog_limit);
+
+            self.send_burst(context.own_address.ip(), &mut outcome).await;
+            while let Ok(address) = answers.try_recv() {
+                record_responder(address, &mut self.responders, context);
             }
         }
-        let end = Instant::now() + ANSWER_TIMEOUT;
-        while let Ok(answer) = tokio::time::timeout_at(end, answers.recv()).await {
-            record_answer(answer, &mut self.responders, context);
+        await_answers(&mut answers, &mut self.responders, context).await;
+
+        self.conclude(outcome)
+    }
+
+    /// Probes the next few addresses of the pass, and notes in `outcome` how that went.
+    async fn send_burst(&mut self, own_ip: IpAddr, outcome: &mut SendOutcome) {
+        for _ in 0..PROBES_PER_BURST {
+            let Some(ip) = self.order.as_mut().and_then(|order| order.next()) else {
+                outcome.is_pass_complete = true;
+                return;
+            };
+            let to = SocketAddr::from((ip, self.port));
+            if to.ip() == own_ip {
+                continue;
+            }
+            let Some(source) = self.routes.source_address(to) else {
+                outcome.last_error = Some(format!("no way to {ip}"));
+                continue;
+            };
+            match self.prober.probe(source, to).await {
+                Ok(()) => outcome.has_sent_any = true,
+                Err(error) => outcome.last_error = Some(format!("{ip}: {error}")),
+            }
         }
-        let (tried, total) = order.progress();
-        if !is_pass_complete {
+    }
+
+    /// Returns the responders. A complete pass is forgotten, and an unfinished one is kept for the next lookup.
+    fn conclude(&mut self, outcome: SendOutcome) -> Result<Found, Failure> {
+        if !outcome.is_pass_complete
+            && let Some(order) = &self.order
+        {
+            let (tried, total) = order.progress();
             let note = Some(format!("stopped after {tried} of {total} addresses: enough peers are known"));
-            return Ok(Found {
-                addresses: self.responders.clone(),
-                note,
-                is_partial: true,
-                ..Found::default()
-            });
+            let addresses = self.responders.clone();
+            return Ok(Found { addresses, note, is_partial: true, ..Found::default() });
         }
+
         self.order = None;
-        match last_error {
-            Some(cause) if sent == 0 => Err(Failure::new(cause)),
+        match outcome.last_error {
+            Some(cause) if !outcome.has_sent_any => Err(Failure::new(cause)),
             _ => Ok(Found { addresses: std::mem::take(&mut self.responders), ..Found::default() }),
         }
     }
@@ -240,13 +258,22 @@ impl Sweep {
     }
 }
 
-/// Adds a new responder to the list, and reports it at once, so that gossip can contact it during the sweep.
-fn record_answer(
-    answer: Result<SocketAddr, tokio::sync::broadcast::error::RecvError>,
+/// Records the answers that arrive within `ANSWER_TIMEOUT`.
+async fn await_answers(
+    answers: &mut broadcast::Receiver<SocketAddr>,
     responders: &mut Vec<SocketAddr>,
     context: &LookupContext,
 ) {
-    let Ok(address) = answer else { return };
+    let end = Instant::now() + ANSWER_TIMEOUT;
+    while let Ok(received) = tokio::time::timeout_at(end, answers.recv()).await {
+        if let Ok(address) = received {
+            record_responder(address, responders, context);
+        }
+    }
+}
+
+/// Adds a new responder to the list, and reports it at once, so that gossip can contact it during the sweep.
+fn record_responder(address: SocketAddr, responders: &mut Vec<SocketAddr>, context: &LookupContext) {
     if address != context.own_address && !responders.contains(&address) && responders.len() < MAX_PER_SOURCE {
         responders.push(address);
         // If the receiver is gone, the search is about to be dropped.

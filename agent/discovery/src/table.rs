@@ -102,14 +102,14 @@ async fn lookup(
     )
     .await;
     let ended_at = Instant::now();
+    // The collector ends now, because its channel's sender was dropped with the `LookupContext`.
     let (streamed, first_ms) = collector.await.unwrap_or_default();
     let (addresses, error, facts) = match answer {
         Ok(found) => (Some(found.addresses), found.note, found.facts),
-        Err(failure) => (
-            (!streamed.is_empty()).then_some(streamed),
-            Some(failure.cause),
-            *failure.facts.unwrap_or_default(),
-        ),
+        Err(failure) => {
+            let addresses = if streamed.is_empty() { None } else { Some(streamed) };
+            (addresses, Some(failure.cause), *failure.facts.unwrap_or_default())
+        }
     };
     let took_ms = millis(ended_at.duration_since(began));
     let report =
@@ -123,24 +123,26 @@ fn millis(duration: std::time::Duration) -> u64 {
 
 const MAX_SHOWN_ADDRESSES: usize = 8;
 
+fn format_addresses(addresses: &[SocketAddr]) -> String {
+    if addresses.is_empty() {
+        return "no addresses".to_owned();
+    }
+    let shown: Vec<String> = addresses.iter().take(MAX_SHOWN_ADDRESSES).map(ToString::to_string).collect();
+    match addresses.len() - shown.len() {
+        0 => shown.join(" "),
+        more => format!("{} and {more} more", shown.join(" ")),
+    }
+}
+
 pub fn report_table(report: &DiscoveryReport) -> String {
     let mut rows = vec![["SOURCE", "ANSWER", "AGE", "ERROR"].map(str::to_owned)];
     for lookup in &report.sources {
-        let answer = match &lookup.addresses {
-            None => "unknown".to_owned(),
-            Some(addresses) if addresses.is_empty() => "no addresses".to_owned(),
-            Some(addresses) => {
-                let shown: Vec<String> =
-                    addresses.iter().take(MAX_SHOWN_ADDRESSES).map(ToString::to_string).collect();
-                let more = addresses.len().saturating_sub(MAX_SHOWN_ADDRESSES);
-                let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-                format!("{}{more}", shown.join(" "))
-            }
-        };
+        let answer = lookup.addresses.as_deref().map_or("unknown".to_owned(), format_addresses);
         #[expect(clippy::cast_precision_loss, reason = "seconds for people")]
         let age = lookup.age_ms.map_or("-".to_owned(), |age| format!("{:.1} s", age as f64 / 1_000.0));
         rows.push([lookup.source.clone(), answer, age, lookup.error.clone().unwrap_or_default()]);
     }
+
     let mut text = muster_core::types::columns(&rows);
     if let Some(zone) = &report.zone {
         let _ = writeln!(text, "zone: {zone}");
@@ -159,9 +161,7 @@ pub fn report_table(report: &DiscoveryReport) -> String {
         .iter()
         .map(|candidate| format!("{} ({})", candidate.address, candidate.sources.join(", ")))
         .collect();
-    let _ = match shown.is_empty() {
-        true => writeln!(text, "candidates: none"),
-        false => writeln!(text, "candidates: {}", shown.join("; ")),
-    };
+    let candidates = if shown.is_empty() { "none".to_owned() } else { shown.join("; ") };
+    let _ = writeln!(text, "candidates: {candidates}");
     text
 }

@@ -14,9 +14,13 @@ pub(super) const VERSION: u8 = 1;
 pub(super) const HEADER_LENGTH: usize = 1 + 4 + 16 + 8;
 pub(super) const TAG_LENGTH: usize = 16;
 pub(super) const COOKIE_LENGTH: usize = 16;
-/// Room for a message or a fragment, after the kind (1 byte) and a fragment's header (6). Space for a cookie is
-/// always reserved, so that a resend with a cookie splits the same way as the first send.
-pub(super) const MAX_PAYLOAD: usize = MAX_DATAGRAM - HEADER_LENGTH - TAG_LENGTH - 1 - COOKIE_LENGTH - 6;
+/// The length of a fragment's header: message number, index and count.
+pub(super) const FRAGMENT_HEADER_LENGTH: usize = 4 + 1 + 1;
+const KIND_LENGTH: usize = 1;
+/// Room for a fragment's part of a message. Space for a cookie is always reserved, so that a resend with a cookie
+/// splits the same way as the first send.
+pub(super) const MAX_PAYLOAD: usize =
+    MAX_DATAGRAM - HEADER_LENGTH - TAG_LENGTH - KIND_LENGTH - COOKIE_LENGTH - FRAGMENT_HEADER_LENGTH;
 
 /// The counter is the nonce. Its high 28 bits number the session's datagrams: 268 million, for four hours at most. A VM
 /// that resumes from a snapshot repeats those numbers, so the low 36 bits are a keyed hash of the plaintext, which
@@ -49,6 +53,14 @@ pub(super) struct Unsealed<'a> {
     pub(super) body: &'a [u8],
 }
 
+impl Unsealed<'_> {
+    /// Whether this is a fragment, but not the first of its message.
+    pub(super) fn is_later_fragment(&self) -> bool {
+        // The index follows the four bytes of the message number.
+        self.kind == KIND_FRAGMENT && self.body.get(4) != Some(&0)
+    }
+}
+
 /// A datagram's number in its session. Muster 0.7.0 sends no hash, so a small counter is the number itself.
 pub(super) fn sequence(counter: u64) -> u64 {
     if counter <= HASH_MASK { counter } else { counter >> HASH_MASK.count_ones() }
@@ -71,7 +83,7 @@ pub(super) fn unseal<'a>(
 
 /// Parses the cleartext header into the sender's session and the counter. `None` for a wrong size or version.
 pub(super) fn read_header(datagram: &[u8]) -> Option<(SessionRef, u64)> {
-    if datagram.len() < HEADER_LENGTH + TAG_LENGTH + 1
+    if datagram.len() < HEADER_LENGTH + TAG_LENGTH + KIND_LENGTH
         || datagram.len() > MAX_DATAGRAM
         || datagram[0] != VERSION
     {

@@ -157,7 +157,8 @@ impl Knowledge {
             }
             (entry.live, entry.is_polling, entry.address) = (live, is_polling, address);
         }
-        changed | self.forget_surplus()
+        let has_forgotten_peers = self.forget_surplus();
+        changed || has_forgotten_peers
     }
 
     pub(super) fn members(&self) -> Vec<SignedMember> {
@@ -265,8 +266,10 @@ impl Knowledge {
         if self.entries.len() < MAX_PEERS || self.entries.contains_key(owner) {
             return true;
         }
-        let gone = self.entries.iter().find(|(_, entry)| !entry.live).map(|(id, _)| id.clone());
-        gone.is_some_and(|id| self.entries.remove(&id).is_some())
+        let silent = self.entries.iter().find(|(_, entry)| !entry.live).map(|(id, _)| id.clone());
+        let Some(silent) = silent else { return false };
+        self.entries.remove(&silent);
+        true
     }
 
     /// Updates which nodes are live and their last addresses. Returns whether anything changed.
@@ -288,36 +291,38 @@ impl Knowledge {
             entry.is_polling = false;
             entry.address = address;
         }
-        changed | self.forget_surplus()
+        let has_forgotten_peers = self.forget_surplus();
+        changed || has_forgotten_peers
     }
 
     /// Forgets the nodes that have been unreachable longest, if there are too many. Recent etcd voters are kept
     /// until a live machine has their name, because they are needed when the quorum is lost.
+    /// Returns whether it forgot any.
     fn forget_surplus(&mut self) -> bool {
-        let silent = self.entries.values().filter(|entry| !entry.live).count();
-        let Some(surplus) = silent.checked_sub(MAX_SILENT).filter(|surplus| *surplus > 0) else {
+        let silent_count = self.entries.values().filter(|entry| !entry.live).count();
+        if silent_count <= MAX_SILENT {
             return false;
-        };
-        let name_of_peer = |entry: &KnownPeer| entry.claim.as_ref().map(|claim| claim.name.clone());
-        let live: HashSet<String> =
-            self.entries.values().filter(|entry| entry.live).filter_map(name_of_peer).collect();
-        let is_needed_voter = |entry: &KnownPeer| {
-            entry.claim.as_ref().is_some_and(|claim| claim.votes() && !live.contains(&claim.name))
-        };
-        let silent_entries = self.entries.iter().filter(|(_, entry)| !entry.live);
-        let mut evicted: Vec<(u64, NodeId)> = silent_entries
-            .map(|(id, entry)| (entry.silent_since.max(entry.first_heard), id.clone()))
-            .collect();
-        evicted.sort();
+        }
 
-        let voters = evicted.iter().rev().map(|(_, id)| id).filter(|id| is_needed_voter(&self.entries[*id]));
-        let protected_voters: HashSet<NodeId> = voters.take(MAX_SILENT_VOTERS).cloned().collect();
-        evicted.retain(|(_, id)| !protected_voters.contains(id));
-        evicted.truncate(surplus);
-        for (_, id) in &evicted {
+        let mut oldest_first: Vec<NodeId> =
+            self.entries.iter().filter(|(_, entry)| !entry.live).map(|(id, _)| id.clone()).collect();
+        oldest_first.sort_by_key(|id| self.entries[id].silent_since.max(self.entries[id].first_heard));
+
+        let live_claims =
+            self.entries.values().filter(|entry| entry.live).filter_map(|entry| entry.claim.as_ref());
+        let live_names: HashSet<&String> = live_claims.map(|claim| &claim.name).collect();
+        let is_needed_voter = |id: &&NodeId| {
+            let claim = self.entries[*id].claim.as_ref();
+            claim.is_some_and(|claim| claim.votes() && !live_names.contains(&claim.name))
+        };
+        let protected: Vec<&NodeId> =
+            oldest_first.iter().rev().filter(is_needed_voter).take(MAX_SILENT_VOTERS).collect();
+
+        let unprotected = oldest_first.iter().filter(|id| !protected.contains(id));
+        for id in unprotected.take(silent_count - MAX_SILENT) {
             self.entries.remove(id);
         }
-        !evicted.is_empty()
+        true
     }
 
     /// Each remembered node's `silent_since` and address.

@@ -16,14 +16,14 @@ use super::network::{Network, UdpNetwork};
 /// Probes unknown addresses. Only machines that have the gossip key answer.
 #[derive(Clone)]
 pub struct Prober {
-    link: Arc<TransportState>,
+    state: Arc<TransportState>,
     /// Keeps the receiving task alive. `None` if a running gossip reads the socket instead.
     _receiver_task: Option<Arc<JoinSet<()>>>,
 }
 
 impl Prober {
-    pub(super) fn on_gossip_socket(link: Arc<TransportState>) -> Self {
-        Self { link, _receiver_task: None }
+    pub(super) fn on_gossip_socket(state: Arc<TransportState>) -> Self {
+        Self { state, _receiver_task: None }
     }
 
     /// A prober on its own free port, for a command, because Muster's service has the gossip port.
@@ -39,8 +39,8 @@ impl Prober {
         let workers_sealer = None;
         let (poll_queue, _) = mpsc::channel(1);
         let gossip_interval = Duration::from_secs(1);
-        let link = Arc::new(TransportState::new(sealer, workers_sealer, poll_queue, gossip_interval));
-        let transport = SealedTransport { link: Arc::clone(&link), wire };
+        let state = Arc::new(TransportState::new(sealer, workers_sealer, poll_queue, gossip_interval));
+        let transport = SealedTransport { state: Arc::clone(&state), wire };
         let opened = transport.open(listen).await;
         let to_io_error = |error: anyhow::Error| io::Error::other(error.to_string());
         let mut socket =
@@ -48,16 +48,16 @@ impl Prober {
         let mut tasks = JoinSet::new();
         // Reading the socket is what passes the answers to their subscribers.
         tasks.spawn(async move { while socket.recv().await.is_ok() {} });
-        Ok(Self { link, _receiver_task: Some(Arc::new(tasks)) })
+        Ok(Self { state, _receiver_task: Some(Arc::new(tasks)) })
     }
 
     /// Sends one probe. `source` is the address that it is sent from, and to which the answer goes.
     pub async fn probe(&self, source: IpAddr, to: SocketAddr) -> io::Result<()> {
-        self.link.probe(source, to).await
+        self.state.probe(source, to).await
     }
 
     /// Subscribes to the addresses that answer from now on.
     pub fn subscribe_to_answers(&self) -> broadcast::Receiver<SocketAddr> {
-        self.link.subscribe_to_probe_answers()
+        self.state.subscribe_to_probe_answers()
     }
 }

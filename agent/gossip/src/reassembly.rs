@@ -44,6 +44,21 @@ struct Partial {
     next_request_at: Instant,
 }
 
+impl Partial {
+    fn new(now: Instant, count: u8) -> Self {
+        Self {
+            count,
+            received_mask: 0,
+            bytes: 0,
+            started_at: now,
+            parts: vec![Vec::new(); usize::from(count)],
+            requests_sent: 0,
+            request_delay: REQUEST_AFTER,
+            next_request_at: now + REQUEST_AFTER,
+        }
+    }
+}
+
 /// A message's missing fragments, as a bit mask whose lowest bit is the first fragment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Missing {
@@ -84,30 +99,22 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
         if self.completed.contains(&key) {
             return None;
         }
+
         if self.partials.get(&key).is_some_and(|partial| partial.count != count) {
             self.drop_one(&key);
         }
         if !self.partials.contains_key(&key) {
             self.make_room(from);
-            let parts = vec![Vec::new(); usize::from(count)];
-            let partial = Partial {
-                count,
-                received_mask: 0,
-                bytes: 0,
-                started_at: now,
-                parts,
-                requests_sent: 0,
-                request_delay: REQUEST_AFTER,
-                next_request_at: now + REQUEST_AFTER,
-            };
-            self.partials.insert(key, partial);
+            self.partials.insert(key, Partial::new(now, count));
         }
         while self.bytes + part.len() > TOTAL_BYTES {
             let oldest = self.oldest(|other| *other != key)?;
             self.drop_one(&oldest);
         }
+
         let partial = self.partials.get_mut(&key)?;
-        if partial.received_mask & (1 << index) != 0 {
+        let is_duplicate = partial.received_mask & (1 << index) != 0;
+        if is_duplicate {
             return None;
         }
         if partial.bytes + part.len() > self.max_message_bytes {
@@ -123,6 +130,7 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
         if partial.received_mask.count_ones() < u32::from(count) {
             return None;
         }
+
         let whole = self.partials.remove(&key)?;
         self.bytes -= whole.bytes;
         self.completed.push_back(key);

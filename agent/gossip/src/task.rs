@@ -290,47 +290,43 @@ impl Supervisor {
                 Some(wire) => Ok(wire),
                 None => self.network.bind(self.listen).await,
             };
-            let mut is_mode_switch = false;
-            let cause = match bound {
+            let failure = match bound {
                 Ok(wire) => match self.run_once(generation, wire).await {
                     Some(Ended::ShutdownRequested) => return,
-                    Some(Ended::ModeSwitched) => {
-                        is_mode_switch = true;
-                        String::new()
-                    }
-                    Some(ended) => ended.to_string(),
-                    None => "it panicked".to_owned(),
+                    Some(Ended::ModeSwitched) => None,
+                    Some(ended) => Some(ended.to_string()),
+                    None => Some("it panicked".to_owned()),
                 },
-                Err(error) => format!("cannot listen on UDP {}: {error}", self.listen),
+                Err(error) => Some(format!("cannot listen on UDP {}: {error}", self.listen)),
             };
             if started.elapsed() > HEALTHY_RUN_TIME {
                 backoff = FIRST_BACKOFF;
             }
-            // A switch to polling needs no new generation.
-            if is_mode_switch && !*self.shared.gossips.borrow() {
-                continue;
-            }
-            if !is_mode_switch {
+
+            let has_switched_to_polling = failure.is_none() && !*self.shared.gossips.borrow();
+            if let Some(cause) = failure {
                 tracing::warn!(cause, generation, wait = ?backoff, "gossip ended and starts again");
                 self.shared.transport.counters().restarts += 1;
+                back_off(&mut backoff).await;
             }
-            // Get a later generation, with backoff. Only the first attempt after a switch of mode does not wait.
-            loop {
-                if !std::mem::take(&mut is_mode_switch) {
-                    tokio::time::sleep(backoff).await;
-                    backoff = (backoff * 2).min(MAX_BACKOFF);
-                }
-                let next = Arc::clone(&self.next_generation);
-                match tokio::task::spawn_blocking(move || next()).await {
-                    Ok(Ok(next)) if next > generation => {
-                        generation = next;
-                        break;
-                    }
-                    Ok(Ok(next)) => tracing::warn!(next, generation, "no later generation: gossip waits"),
-                    Ok(Err(error)) => tracing::warn!(error, "no generation: gossip waits"),
-                    Err(error) => tracing::warn!(%error, "no generation: gossip waits"),
-                }
+            // Polling needs no new generation.
+            if !has_switched_to_polling {
+                generation = self.take_later_generation(generation, &mut backoff).await;
             }
+        }
+    }
+
+    /// Advances the durable counter, and retries until that gives a later generation.
+    async fn take_later_generation(&self, generation: u64, backoff: &mut Duration) -> u64 {
+        loop {
+            let next = Arc::clone(&self.next_generation);
+            match tokio::task::spawn_blocking(move || next()).await {
+                Ok(Ok(next)) if next > generation => return next,
+                Ok(Ok(next)) => tracing::warn!(next, generation, "no later generation: gossip waits"),
+                Ok(Err(error)) => tracing::warn!(error, "no generation: gossip waits"),
+                Err(error) => tracing::warn!(%error, "no generation: gossip waits"),
+            }
+            back_off(backoff).await;
         }
     }
 
@@ -350,4 +346,10 @@ impl Supervisor {
         self.shared.transport.forget_requested_greetings();
         ended.and_then(Result::ok)
     }
+}
+
+/// Sleeps for `backoff`, and doubles it for the next time.
+async fn back_off(backoff: &mut Duration) {
+    tokio::time::sleep(*backoff).await;
+    *backoff = (*backoff * 2).min(MAX_BACKOFF);
 }

@@ -114,17 +114,11 @@ async fn apply_under_lock<M: Machine>(
     let mut journal = JournalFile::load(machine)?;
     journal.resolve_interrupted(machine)?;
     let mut reports = Vec::new();
-    let mut steps = plan.steps.as_slice();
-    while let Some(step) = steps.first() {
-        // Consecutive sysctls share one journal sync, because a sync takes far longer than setting them.
-        let sysctl_count =
-            steps.iter().take_while(|step| matches!(step.act, HostAct::SetSysctl { .. })).count();
-        if sysctl_count > 1 {
-            let (sysctls, later) = steps.split_at(sysctl_count);
-            reports.extend(perform_group(machine, &mut journal, sysctls).await?);
-            steps = later;
+    for steps in group_sysctls(&plan.steps) {
+        let [step] = steps else {
+            reports.extend(perform_group(machine, &mut journal, steps).await?);
             continue;
-        }
+        };
         let outcome = match &step.act {
             HostAct::ReloadUnits => reload(machine, &mut journal, Reload::Units).await?,
             HostAct::BlockMetadata(is_on) => outcome_of(machine.block_metadata(*is_on)),
@@ -135,10 +129,16 @@ async fn apply_under_lock<M: Machine>(
             act => perform(machine, &mut journal, step.row, act).await?,
         };
         reports.push(report(step, outcome));
-        steps = &steps[1..];
     }
     reports.extend(run_pending_reloads(machine, &mut journal).await?);
     Ok(reports)
+}
+
+/// Groups consecutive sysctls, so that they share one journal sync, which takes far longer than setting them. Every
+/// other step is a group of its own.
+fn group_sysctls(steps: &[HostStep]) -> Vec<&[HostStep]> {
+    let is_sysctl = |step: &HostStep| matches!(step.act, HostAct::SetSysctl { .. });
+    steps.chunk_by(|step, next| is_sysctl(step) && is_sysctl(next)).collect()
 }
 
 pub(super) fn outcome_of(result: Result<(), HostError>) -> StepOutcome {
@@ -201,9 +201,9 @@ async fn perform<M: Machine>(
     row: &str,
     act: &HostAct,
 ) -> Result<StepOutcome, HostError> {
-    let change = match change_to_journal(machine, journal, act).await {
-        Ok(change) => change,
-        Err(outcome) => return Ok(outcome),
+    let change = match try_without_new_entry(machine, journal, act).await {
+        Attempt::NeedsEntry(change) => change,
+        Attempt::Finished(outcome) => return Ok(outcome),
     };
     if let Change::File { path, after: Some(_), .. } = &change {
         for directory in missing_parents(machine.tree(), path) {
@@ -216,23 +216,26 @@ async fn perform<M: Machine>(
     perform_one(machine, journal, row, change).await
 }
 
-/// Returns the act's change if that needs a new journal entry. Otherwise this finishes the act, and returns its outcome
-/// in `Err`, even on success. `Before`, `After` and `Foreign` mean the old, the wanted and any other state.
-async fn change_to_journal<M: Machine>(
-    machine: &mut M,
-    journal: &JournalFile,
-    act: &HostAct,
-) -> Result<Change, StepOutcome> {
-    let change = Change::of(act).ok_or(StepOutcome::AlreadySo)?;
-    Err(match change_state(machine.tree(), &change) {
+enum Attempt {
+    Finished(StepOutcome),
+    /// Nothing was done, because this change must be written to the journal first.
+    NeedsEntry(Change),
+}
+
+/// Finishes an act if that needs no new journal entry: there is nothing to change, or the journal has the change.
+/// `Before`, `After` and `Foreign` mean that the host has the old, the wanted or any other state.
+async fn try_without_new_entry<M: Machine>(machine: &mut M, journal: &JournalFile, act: &HostAct) -> Attempt {
+    let Some(change) = Change::of(act) else { return Attempt::Finished(StepOutcome::AlreadySo) };
+    let outcome = match change_state(machine.tree(), &change) {
         ChangeState::Before if is_journaled(journal, &change) => redo(machine, &change).await,
-        ChangeState::Before => return Ok(change),
+        ChangeState::Before => return Attempt::NeedsEntry(change),
         ChangeState::After => StepOutcome::AlreadySo,
         ChangeState::Foreign => {
             StepOutcome::ChangedByOthers(format!("{change} changed since it was looked at"))
         }
         ChangeState::Unknown(cause) => StepOutcome::Failed(cause),
-    })
+    };
+    Attempt::Finished(outcome)
 }
 
 /// Whether the journal already has this change, which somebody else then undid. It gets no second entry, because
@@ -264,25 +267,25 @@ async fn perform_group<M: Machine>(
     journal: &mut JournalFile,
     steps: &[HostStep],
 ) -> Result<Vec<StepReport>, HostError> {
-    let mut numbered_changes = Vec::new();
+    let mut attempts = Vec::new();
     let mut intents = Vec::new();
     for step in steps {
         let n = journal.journal.next_number() + intents.len() as u64;
-        let change = change_to_journal(machine, journal, &step.act).await;
-        if let Ok(change) = &change {
+        let attempt = try_without_new_entry(machine, journal, &step.act).await;
+        if let Attempt::NeedsEntry(change) = &attempt {
             intents.push(JournalRecord::Intent { n, row: step.row.to_owned(), change: change.clone() });
         }
-        numbered_changes.push((step, n, change));
+        attempts.push((step, n, attempt));
     }
     if !intents.is_empty() {
         let synced = true;
         journal.write_all(machine, intents, synced)?;
     }
     let mut reports = Vec::new();
-    for (step, n, change) in numbered_changes {
-        let outcome = match change {
-            Ok(change) => make_and_check(machine, journal, n, change).await?,
-            Err(outcome) => outcome,
+    for (step, n, attempt) in attempts {
+        let outcome = match attempt {
+            Attempt::NeedsEntry(change) => make_and_check(machine, journal, n, change).await?,
+            Attempt::Finished(outcome) => outcome,
         };
         reports.push(report(step, outcome));
     }
@@ -301,7 +304,7 @@ async fn perform_one<M: Machine>(
     make_and_check(machine, journal, n, change).await
 }
 
-/// Makes a change whose intent is already written.
+/// Makes a change whose intent is already written as entry `n` of the journal.
 async fn make_and_check<M: Machine>(
     machine: &mut M,
     journal: &mut JournalFile,
@@ -341,6 +344,7 @@ async fn make_and_check<M: Machine>(
             Ok(StepOutcome::ChangedByOthers(format!("{change}: {cause}")))
         }
         (ChangeState::Unknown(cause), result) => {
+            // The intent stays open, so that the next run checks the host again.
             Ok(StepOutcome::Failed(result.err().map_or(cause, |error| chain(&error))))
         }
     }

@@ -20,50 +20,56 @@ pub(super) enum ChangeState {
 
 pub(super) fn change_state(tree: &Tree, change: &Change) -> ChangeState {
     use ChangeState::{After, Before, Foreign, Unknown};
-    // `Known::Absent` means that the directory, package, rule or key does not exist, and becomes `Before` below.
-    let state = match change {
-        Change::File { path, before, after } => Known::Yes(match tree.read(path) {
+    match change {
+        Change::File { path, before, after } => match tree.read(path) {
             Ok(current) if current == *after => After,
             Ok(current) if current == *before => Before,
             Ok(_) => Foreign,
             Err(error) => Unknown(chain(&error)),
-        }),
-        Change::Directory { path } => tree.exists(path).map(|()| After),
-        // The change turns swap off. A kernel without `/proc/swaps` has no swap.
+        },
+        Change::Directory { path } => state_of_addition(tree.exists(path)),
+        // The change turns swap off.
         Change::Swap { path, .. } => match tree.read_text("/proc/swaps") {
-            Known::Absent => Known::Yes(After),
-            text => text.map(|text| match swap::parse_swaps(&text) {
+            Known::Yes(text) => match swap::parse_swaps(&text) {
                 Ok(swaps) if swaps.iter().any(|swap| swap.path == *path) => Before,
                 Ok(_) => After,
                 Err(error) => Unknown(error.to_string()),
-            }),
+            },
+            // A kernel without `/proc/swaps` has no swap.
+            Known::Absent => After,
+            Known::Unknown(unread) => Unknown(unread.to_string()),
         },
-        Change::Module { name } => {
-            let loaded = tree.read_text("/proc/modules").map(|text| kernel::parse_modules(&text));
-            loaded.map(|loaded| if loaded.contains(name) { After } else { Before })
-        }
-        Change::Package { package, .. } => probe_package(tree, *package).map(|()| After),
+        Change::Module { name } => match tree.read_text("/proc/modules") {
+            Known::Yes(text) if kernel::parse_modules(&text).contains(name) => After,
+            Known::Yes(_) | Known::Absent => Before,
+            Known::Unknown(unread) => Unknown(unread.to_string()),
+        },
+        Change::Package { package, .. } => state_of_addition(probe_package(tree, *package)),
         Change::Ufw { rule } => {
             // Each rule is in the file of its address family, or in both.
             let has_rule = |path| tree.read_text(path).map(|text| parse_ufw(&text).contains(rule));
             match (has_rule("/etc/ufw/user.rules"), has_rule("/etc/ufw/user6.rules")) {
-                (Known::Yes(true), _) | (_, Known::Yes(true)) => Known::Yes(After),
-                (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
-                _ => Known::Absent,
+                (Known::Yes(true), _) | (_, Known::Yes(true)) => After,
+                (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Unknown(unread.to_string()),
+                _ => Before,
             }
         }
-        // If the key disappeared with its module, the change is gone, too.
-        Change::Sysctl { key, before, after } => {
-            sysctl_value(tree, key).map(|value| match collapse_whitespace(&value) {
-                value if value == collapse_whitespace(after) => After,
-                value if value == collapse_whitespace(before) => Before,
-                _ => Foreign,
-            })
-        }
-    };
-    match state {
-        Known::Yes(state) => state,
-        Known::Absent => Before,
-        Known::Unknown(unread) => Unknown(unread.to_string()),
+        Change::Sysctl { key, before, after } => match sysctl_value(tree, key) {
+            Known::Yes(value) if collapse_whitespace(&value) == collapse_whitespace(after) => After,
+            Known::Yes(value) if collapse_whitespace(&value) == collapse_whitespace(before) => Before,
+            Known::Yes(_) => Foreign,
+            // If the key disappeared with its module, the change is gone, too.
+            Known::Absent => Before,
+            Known::Unknown(unread) => Unknown(unread.to_string()),
+        },
+    }
+}
+
+/// The state of a change that adds something to the host.
+fn state_of_addition(exists: Known<()>) -> ChangeState {
+    match exists {
+        Known::Yes(()) => ChangeState::After,
+        Known::Absent => ChangeState::Before,
+        Known::Unknown(unread) => ChangeState::Unknown(unread.to_string()),
     }
 }

@@ -190,9 +190,10 @@ fn push_advice(text: &mut String, advice: &str) {
         let _ = writeln!(text, "{first}{advice}");
         return;
     }
-    let list_at =
-        LIST_STARTS.iter().find_map(|start| advice.find(start)).map_or(advice.len(), |colon| colon + 1);
-    let (prose, list) = advice.split_at(list_at);
+    let (prose, list) = match LIST_STARTS.iter().find_map(|start| advice.find(start)) {
+        Some(colon) => advice.split_at(colon + 1),
+        None => (advice, ""),
+    };
     push_wrapped(text, &first, FINDING_INDENT, prose);
     for line in list.trim().split_terminator("; ") {
         let _ = writeln!(text, "{FINDING_INDENT}  {line}");
@@ -203,24 +204,8 @@ fn push_advice(text: &mut String, advice: &str) {
 /// that are met.
 pub fn render_diagnosis(diagnosis: &Diagnosis, verbose: bool) -> String {
     let mut text = String::new();
-    let verdict = match diagnosis.fit {
-        _ if diagnosis.is_undecided() => {
-            "An unprivileged user cannot check whether this machine can run k3s. Run it as root: sudo muster doctor"
-        }
-        SuitableRole::Neither if diagnosis.balances => {
-            "This machine cannot be a balancer yet, for the reasons below."
-        }
-        _ if diagnosis.balances => "This machine can be a balancer. It needs no k3s.",
-        SuitableRole::Server => "This machine can run k3s as a server or as an agent.",
-        SuitableRole::Agent => "This machine can run k3s as an agent, but not as a server.",
-        SuitableRole::Neither
-            if diagnosis.worst.as_ref().is_some_and(|worst| worst.verdict == HostVerdict::Unknown) =>
-        {
-            "Muster cannot tell whether this machine can run k3s, for the reasons below."
-        }
-        SuitableRole::Neither => "This machine cannot run k3s yet, for the reasons below.",
-    };
-    push_wrapped(&mut text, "", "", verdict);
+    let no_indent = "";
+    push_wrapped(&mut text, no_indent, no_indent, describe_verdict(diagnosis));
     push_wrapped(&mut text, "Address: ", "  ", &diagnosis.address);
     if verbose
         && !diagnosis.balances
@@ -231,28 +216,14 @@ pub fn render_diagnosis(diagnosis: &Diagnosis, verbose: bool) -> String {
             "Server class: {class} (3 is best). Machines in a higher class become servers first."
         );
     }
+
     for (index, finding) in diagnosis.findings.iter().enumerate() {
         text.push('\n');
         push_wrapped(&mut text, &format!("{:>3}. ", index + 1), FINDING_INDENT, &finding_line(finding));
         push_advice(&mut text, &finding.why.next);
     }
-    // The results for peers are shown in any case, because `--peer` asks for them. So is the metadata block,
-    // because it explains why a pod gets no credentials from the cloud.
-    let has_peers = diagnosis.examined.as_ref().is_some_and(|examined| !examined.peers.is_empty());
-    let passed = diagnosis.rows.iter().filter(|row| row.verdict == HostVerdict::Ok);
-    let is_always_shown = |name: &str| name == METADATA_ROW || (has_peers && name.starts_with("peer."));
-    let (shown, hidden): (Vec<&RowState>, Vec<&RowState>) =
-        passed.partition(|row| verbose || is_always_shown(&row.row));
-    if !shown.is_empty() {
-        let rows: Vec<[String; 2]> = shown.iter().map(|row| [row.row.clone(), row.detail.clone()]).collect();
-        let _ = write!(text, "\nPassed:\n{}", columns(&rows));
-    }
-    if !hidden.is_empty() {
-        let other = if diagnosis.findings.is_empty() && shown.is_empty() { "" } else { " other" };
-        let checks = if hidden.len() == 1 { "check" } else { "checks" };
-        let _ =
-            writeln!(text, "\n{}{other} {checks} passed. For details: muster doctor --verbose", hidden.len());
-    }
+    push_passed_rows(&mut text, diagnosis, verbose);
+
     let skipped: Vec<&str> = diagnosis
         .rows
         .iter()
@@ -268,6 +239,48 @@ pub fn render_diagnosis(diagnosis: &Diagnosis, verbose: bool) -> String {
         steps => writeln!(text, "muster apply would change {steps} things. To see them: muster plan"),
     };
     text
+}
+
+fn describe_verdict(diagnosis: &Diagnosis) -> &'static str {
+    match diagnosis.fit {
+        _ if diagnosis.is_undecided() => {
+            "An unprivileged user cannot check whether this machine can run k3s. Run it as root: sudo muster doctor"
+        }
+        SuitableRole::Neither if diagnosis.balances => {
+            "This machine cannot be a balancer yet, for the reasons below."
+        }
+        _ if diagnosis.balances => "This machine can be a balancer. It needs no k3s.",
+        SuitableRole::Server => "This machine can run k3s as a server or as an agent.",
+        SuitableRole::Agent => "This machine can run k3s as an agent, but not as a server.",
+        SuitableRole::Neither
+            if diagnosis.worst.as_ref().is_some_and(|worst| worst.verdict == HostVerdict::Unknown) =>
+        {
+            "Muster cannot tell whether this machine can run k3s, for the reasons below."
+        }
+        SuitableRole::Neither => "This machine cannot run k3s yet, for the reasons below.",
+    }
+}
+
+/// Lists the rows that are met, or without `verbose` only counts most of them.
+fn push_passed_rows(text: &mut String, diagnosis: &Diagnosis, verbose: bool) {
+    // The results for peers are shown in any case, because `--peer` asks for them. So is the metadata block,
+    // because it explains why a pod gets no credentials from the cloud.
+    let has_peers = diagnosis.examined.as_ref().is_some_and(|examined| !examined.peers.is_empty());
+    let passed = diagnosis.rows.iter().filter(|row| row.verdict == HostVerdict::Ok);
+    let is_always_shown = |name: &str| name == METADATA_ROW || (has_peers && name.starts_with("peer."));
+    let (shown, hidden): (Vec<&RowState>, Vec<&RowState>) =
+        passed.partition(|row| verbose || is_always_shown(&row.row));
+
+    if !shown.is_empty() {
+        let rows: Vec<[String; 2]> = shown.iter().map(|row| [row.row.clone(), row.detail.clone()]).collect();
+        let _ = write!(text, "\nPassed:\n{}", columns(&rows));
+    }
+    if !hidden.is_empty() {
+        let other = if diagnosis.findings.is_empty() && shown.is_empty() { "" } else { " other" };
+        let checks = if hidden.len() == 1 { "check" } else { "checks" };
+        let _ =
+            writeln!(text, "\n{}{other} {checks} passed. For details: muster doctor --verbose", hidden.len());
+    }
 }
 
 #[cfg(test)]

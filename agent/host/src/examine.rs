@@ -35,15 +35,11 @@ impl std::str::FromStr for ProbeTarget {
     /// `ADDR`, `ADDR:PORT`, `[V6]`, `[V6]:PORT`, `V6`, `NAME`, `NAME:PORT`.
     fn from_str(text: &str) -> anyhow::Result<Self> {
         let bad = || anyhow!("{text:?} is not an address or name, with or without a port");
-        let parse_port = |text: &str| text.parse().ok().filter(|port| *port != 0).ok_or_else(bad);
-        let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-            Some((host, "")) => (host, None),
-            Some((host, rest)) => (host, Some(parse_port(rest.strip_prefix(':').ok_or_else(bad)?)?)),
-            None if text.parse::<std::net::Ipv6Addr>().is_ok() => (text, None),
-            None => match text.split_once(':') {
-                Some((host, rest)) => (host, Some(parse_port(rest)?)),
-                None => (text, None),
-            },
+        let (host, port_text) = split_host_and_port(text).ok_or_else(bad)?;
+        let port = match port_text.map(str::parse::<u16>) {
+            None => None,
+            Some(Ok(0) | Err(_)) => return Err(bad()),
+            Some(Ok(port)) => Some(port),
         };
         let is_host_byte =
             |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b':' | b'_' | b'%');
@@ -51,6 +47,23 @@ impl std::str::FromStr for ProbeTarget {
             return Err(bad());
         }
         Ok(Self { host: host.to_owned(), port })
+    }
+}
+
+/// `None` if something other than a port follows the brackets of an IPv6 address.
+fn split_host_and_port(text: &str) -> Option<(&str, Option<&str>)> {
+    if let Some((host, rest)) = text.strip_prefix('[').and_then(|inner| inner.split_once(']')) {
+        if rest.is_empty() {
+            return Some((host, None));
+        }
+        let port = rest.strip_prefix(':')?;
+        return Some((host, Some(port)));
+    }
+
+    let is_bare_ipv6 = text.parse::<std::net::Ipv6Addr>().is_ok();
+    match text.split_once(':') {
+        Some((host, port)) if !is_bare_ipv6 => Some((host, Some(port))),
+        _ => Some((text, None)),
     }
 }
 
@@ -143,12 +156,14 @@ async fn in_parallel<T: Send + 'static>(tasks: Vec<impl Future<Output = T> + Sen
 
 async fn resolve(host: &str, port: u16) -> anyhow::Result<SocketAddr> {
     let found = timeout(CONNECT_TIMEOUT, lookup_host((host, port))).await;
-    found.context("its name was not resolved in time")??.next().context("its name has no address")
+    let mut addresses = found.context("its name was not resolved in time")??;
+    addresses.next().context("its name has no address")
 }
 
 async fn path_mtu(host: &str) -> anyhow::Result<PathMtu> {
     // Only the address is needed, because the measurement chooses the port.
-    let address = resolve(host, 0).await?.ip();
+    let any_port = 0;
+    let address = resolve(host, any_port).await?.ip();
     Ok(tokio::task::spawn_blocking(move || path::measure(address)).await?)
 }
 

@@ -206,46 +206,59 @@ impl Journal {
     pub fn parse(text: &str) -> Result<Self, JournalError> {
         let mut journal = Self::default();
         for (index, line) in text.split_inclusive('\n').enumerate() {
-            let Some(line_text) = line.strip_suffix('\n') else {
-                // The line was never completely synced, so its change was never made.
-                journal.torn = true;
-                break;
-            };
-            let line = index + 1;
-            // `None` for a newer version's line, and for the result of a change that such a line began.
-            let record = match serde_json::from_str::<JournalRecord>(line_text) {
-                Ok(JournalRecord::Done { n } | JournalRecord::Undone { n })
-                    if journal.newer_numbers.contains(&n) && !journal.entries.contains_key(&n) =>
-                {
-                    None
-                }
-                Ok(record) => Some(record),
-                Err(source) => {
-                    let newer_record = serde_json::from_str::<NewerRecord>(line_text);
-                    let n = newer_record.map_err(|_| JournalError::Damaged { line, source })?.n;
-                    journal.newer_numbers.extend(n);
-                    journal.highest_number = journal.highest_number.max(n.unwrap_or(0));
-                    None
-                }
-            };
-            if journal.highest_number >= ENTRY_NUMBER_LIMIT {
-                return Err(JournalError::Number { line, n: journal.highest_number });
-            }
-            let Some(record) = record else {
-                journal.newer.push(line_text.to_owned());
-                continue;
-            };
-            let intent = if let JournalRecord::Intent { n, .. } = record { Some(n) } else { None };
-            if let Some(n) = intent.filter(|n| *n >= ENTRY_NUMBER_LIMIT) {
-                return Err(JournalError::Number { line, n });
-            }
-            let round_trips = serde_json::to_string(&record).is_ok_and(|known| known == line_text);
-            journal.add(record).map_err(|n| JournalError::Stray { line, n })?;
-            if !round_trips && let Some(n) = intent {
-                journal.original_lines.insert(n, line_text.to_owned());
+            match line.strip_suffix('\n') {
+                Some(whole_line) => journal.add_line(index + 1, whole_line)?,
+                // The last line was never completely synced, so its change was never made.
+                None => journal.torn = true,
             }
         }
         Ok(journal)
+    }
+
+    /// Parses one line and adds its record. `line` is its number, for error messages.
+    fn add_line(&mut self, line: usize, text: &str) -> Result<(), JournalError> {
+        let record = match serde_json::from_str::<JournalRecord>(text) {
+            Ok(record) => record,
+            Err(source) => {
+                let Ok(newer) = serde_json::from_str::<NewerRecord>(text) else {
+                    return Err(JournalError::Damaged { line, source });
+                };
+                return self.add_newer_line(line, text, newer.n);
+            }
+        };
+        match record {
+            // This is the result of a change that a newer version began.
+            JournalRecord::Done { n } | JournalRecord::Undone { n }
+                if self.newer_numbers.contains(&n) && !self.entries.contains_key(&n) =>
+            {
+                self.add_newer_line(line, text, Some(n))
+            }
+            JournalRecord::Intent { n, .. } if n >= ENTRY_NUMBER_LIMIT => {
+                Err(JournalError::Number { line, n })
+            }
+            JournalRecord::Intent { n, .. } => {
+                let is_fully_known = serde_json::to_string(&record).is_ok_and(|known| known == text);
+                self.add(record).map_err(|n| JournalError::Stray { line, n })?;
+                if !is_fully_known {
+                    self.original_lines.insert(n, text.to_owned());
+                }
+                Ok(())
+            }
+            _ => self.add(record).map_err(|n| JournalError::Stray { line, n }),
+        }
+    }
+
+    /// Keeps a newer version's line, and reserves the number of its change, if it has one.
+    fn add_newer_line(&mut self, line: usize, text: &str, number: Option<u64>) -> Result<(), JournalError> {
+        if let Some(n) = number {
+            if n >= ENTRY_NUMBER_LIMIT {
+                return Err(JournalError::Number { line, n });
+            }
+            self.newer_numbers.insert(n);
+            self.highest_number = self.highest_number.max(n);
+        }
+        self.newer.push(text.to_owned());
+        Ok(())
     }
 
     /// Adds a record. Fails with the number of a change that the journal does not have.

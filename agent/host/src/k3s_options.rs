@@ -49,16 +49,15 @@ impl K3sOptions {
     pub(super) fn find_missing_files(&self, paths: &Paths) -> Vec<String> {
         let keys = ["kube-apiserver-arg", "kube-controller-manager-arg", "kube-scheduler-arg"];
         let lists = self.0.iter().flat_map(|options| keys.iter().filter_map(|key| options.get(*key)));
-        let files_read = lists.flat_map(items).filter_map(Value::as_str).filter_map(|argument| {
-            let (name, file) = (argument_name(argument), argument.split_once('=')?.1);
-            let is_read = name.ends_with("config") || (name.ends_with("-file") && name != "log-file");
-            (is_read && file.starts_with('/')).then_some(file)
-        });
-        let is_lacking = |file: &&str| {
-            !is_created_on_server(Path::new(file), &paths.data_dir)
-                && fs::known_there(Path::new(file)).is_absent()
-        };
-        files_read.filter(is_lacking).collect::<BTreeSet<_>>().into_iter().map(str::to_owned).collect()
+        let mut missing = BTreeSet::new();
+        for argument in lists.flat_map(items).filter_map(Value::as_str) {
+            let Some(file) = input_file_of(argument) else { continue };
+            let path = Path::new(file);
+            if !is_created_on_server(path, &paths.data_dir) && fs::known_there(path).is_absent() {
+                missing.insert(file.to_owned());
+            }
+        }
+        missing.into_iter().collect()
     }
 
     /// Options from one YAML text for each role.
@@ -90,11 +89,21 @@ fn options_by_role<'a>(settings: &Settings, k3s: &'a K3sSettings) -> Vec<&'a Opt
 pub(super) fn read_kubelets(settings: &Settings, k3s: &K3sSettings, paths: &Paths) -> Vec<KubeletConfig> {
     let mut kubelets = Vec::new();
     for table in options_by_role(settings, k3s) {
-        let flags = KubeletFlags::with_drop_ins(merge(std::iter::once(table)).get("kubelet-arg"), paths);
+        // Merging a single table turns a key such as `kubelet-arg+` into `kubelet-arg`.
+        let options = merge(std::iter::once(table));
+        let flags = KubeletFlags::with_drop_ins(options.get("kubelet-arg"), paths);
         let with_files = KubeletConfig::compute(paths, flags.clone(), Layers::OperatorOnly);
         kubelets.push(with_files.unwrap_or_else(|_| KubeletConfig::of_flags(flags)));
     }
     kubelets
+}
+
+/// The absolute path that an argument such as `audit-policy-file=/etc/audit.yaml` tells its program to read.
+fn input_file_of(argument: &str) -> Option<&str> {
+    let (_, value) = argument.split_once('=')?;
+    let name = argument_name(argument);
+    let is_input = name.ends_with("config") || (name.ends_with("-file") && name != "log-file");
+    (is_input && value.starts_with('/')).then_some(value)
 }
 
 /// Whether k3s makes this file on a new server, or Muster may put it there.

@@ -110,7 +110,7 @@ impl LocalMachine {
         if self.tree.exists("/run/systemd/system").yes().is_some() {
             return transient::run(&[], &command_line, timeout).await.map(drop);
         }
-        let (program, arguments) = command_line.split_first().unwrap_or((&"true", &[]));
+        let Some((program, arguments)) = command_line.split_first() else { return Ok(()) };
         exec::run(program, arguments, timeout).await.map(drop)
     }
 

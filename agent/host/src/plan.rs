@@ -47,6 +47,7 @@ use muster_core::profile::{Blocks, IPV6_FORWARDING, Level, Package, ROWS, Requir
 use muster_core::types::{Known, Rule, Why};
 use muster_k3s::Paths;
 use muster_k3s::config::config_file::is_false;
+use muster_k3s::config::kubelet::KubeletConfig;
 use muster_k3s::config::memory_reserve::MissingReserve;
 use muster_k3s::config::own::parse_operators_config;
 use muster_k3s::config::render::DEFAULT_SHUTDOWN_GRACE;
@@ -150,44 +151,22 @@ impl HostRequirements {
     pub fn of(settings: &Settings, k3s_runs: bool, muster_runs: bool) -> Self {
         let paths = Paths::of(settings);
         let k3s = &settings.k3s;
-        let mut skip = settings.host.skip.clone();
         let options = K3sOptions::read(settings, k3s, &paths);
         let kubelets = read_kubelets(settings, k3s, &paths);
-        // There is one kubelet configuration for each role. Skip a row if none of them needs it.
-        if kubelets.iter().all(|kubelet| kubelet.fields["failCgroupV1"] == false) {
-            skip.insert("cgroup.version".to_owned());
-        }
-        if kubelets.iter().all(|kubelet| kubelet.feature_gate("KubeletInUserNamespace") == Some(true)) {
-            skip.insert("kmsg".to_owned());
-        }
         let shutdown_periods =
             kubelets.iter().map(|kubelet| shutdown::total_period(kubelet, DEFAULT_SHUTDOWN_GRACE));
         // A server's `embedded-registry` flag turns the registry on for workers, too.
         let has_registry = options.is_set("embedded-registry")
             || k3s.server_config.get("embedded-registry").is_some_and(|value| !is_false(value));
-        let mut modules = settings.host.modules.clone();
-        if settings.k3s.flannel_backend == "wireguard-native" {
-            modules.insert("wireguard".to_owned());
-        }
-        if options.has_argument("kube-proxy-arg", "proxy-mode=ipvs").any(|is_set_for_role| is_set_for_role) {
-            modules.insert("ip_vs".to_owned());
-        }
-        let mut packages = settings.host.packages.clone();
+        let modules = list_requested_modules(settings, &options);
         // A balancer that still runs k3s has k3s's requirements.
-        let balances = settings.is_balancer && !k3s_runs;
-        if balances {
-            if settings.balancer_engine != Engine::Muster {
-                packages.insert(Package::Haproxy.word().to_owned());
-            }
-            if settings.balancer_engine == Engine::HaproxyKeepalived {
-                packages.insert(Package::Keepalived.word().to_owned());
-            }
-        }
+        let is_balancer = settings.is_balancer && !k3s_runs;
+        let ports_to_open = OpenPorts::of(settings, is_balancer).with_registry(has_registry && !is_balancer);
         let record = Known::of_result("the ledger", ledger::peek(&settings.state_dir));
         Self {
-            skip,
+            skip: list_skipped_rows(settings, &kubelets),
             role: settings.role,
-            is_balancer: balances,
+            is_balancer,
             k3s_runs,
             knows_cluster: matches!(&record, Known::Yes(Some(record)) if !record.is_new()),
             peers: record.map(|record| node_networks::list_peers(settings, record.as_ref())),
@@ -208,12 +187,49 @@ impl HostRequirements {
             interface: settings.interface.clone(),
             modules,
             ipv6: settings.k3s.cluster_cidr.contains(':') || settings.node_ips.iter().any(IpAddr::is_ipv6),
-            packages,
-            ports_to_open: Some(OpenPorts::of(settings, balances).with_registry(has_registry && !balances)),
+            packages: list_requested_packages(settings, is_balancer),
+            ports_to_open: Some(ports_to_open),
             open_firewall: settings.host.open_firewall,
             ..Self::default()
         }
     }
+}
+
+/// The rows in `host.skip`, and those that no kubelet needs. There is one kubelet configuration for each role that the
+/// machine may take.
+fn list_skipped_rows(settings: &Settings, kubelets: &[KubeletConfig]) -> BTreeSet<String> {
+    let mut skip = settings.host.skip.clone();
+    if kubelets.iter().all(|kubelet| kubelet.fields["failCgroupV1"] == false) {
+        skip.insert("cgroup.version".to_owned());
+    }
+    if kubelets.iter().all(|kubelet| kubelet.feature_gate("KubeletInUserNamespace") == Some(true)) {
+        skip.insert("kmsg".to_owned());
+    }
+    skip
+}
+
+/// The modules in `host.modules`, and the optional ones that k3s's options need.
+fn list_requested_modules(settings: &Settings, options: &K3sOptions) -> BTreeSet<String> {
+    let mut modules = settings.host.modules.clone();
+    if settings.k3s.flannel_backend == "wireguard-native" {
+        modules.insert("wireguard".to_owned());
+    }
+    if options.has_argument("kube-proxy-arg", "proxy-mode=ipvs").any(|is_set_for_role| is_set_for_role) {
+        modules.insert("ip_vs".to_owned());
+    }
+    modules
+}
+
+/// The packages in `host.packages`, and those that a balancer's engine needs.
+fn list_requested_packages(settings: &Settings, is_balancer: bool) -> BTreeSet<String> {
+    let mut packages = settings.host.packages.clone();
+    if is_balancer && settings.balancer_engine != Engine::Muster {
+        packages.insert(Package::Haproxy.word().to_owned());
+    }
+    if is_balancer && settings.balancer_engine == Engine::HaproxyKeepalived {
+        packages.insert(Package::Keepalived.word().to_owned());
+    }
+    packages
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -309,6 +325,7 @@ fn abbreviate_list<T: AsRef<str>>(names: &[T]) -> String {
 /// The advice for a fact that cannot be read.
 const FIX_OR_SKIP: &str = "fix the cause, or leave the row out: host.skip in /etc/muster/muster.toml";
 
+/// The judgement of one row. The functions that judge a row return `None` if it does not apply to this machine.
 struct RowResult {
     verdict: HostVerdict,
     detail: String,
@@ -379,18 +396,9 @@ pub fn plan(facts: &HostFacts, wanted: &HostRequirements) -> HostPlan {
         balances: wanted.is_balancer,
     };
     for name in wanted.skip.iter().filter(|name| row(name).is_none()) {
-        plan.findings.push(HostFinding {
-            row: "host.skip".into(),
-            level: Level::Recommended,
-            verdict: HostVerdict::Unknown,
-            blocks: Blocks::Nothing,
-            why: Why::new(
-                Rule::HostSkip,
-                format!("host.skip names no row: {name:?}"),
-                format!("the nearest row is {:?}", nearest_row(name)),
-            ),
-        });
+        plan.findings.push(report_unknown_skip(name));
     }
+
     let applies_here = |row: &&Row| {
         let is_for_balancers_too =
             row.need == RequiredBy::Muster || matches!(row.kind, RowKind::Firewall | RowKind::Package(_));
@@ -403,6 +411,7 @@ pub fn plan(facts: &HostFacts, wanted: &HostRequirements) -> HostPlan {
             add_row(&mut plan, row, result, wanted);
         }
     }
+
     let has_foreign_k3s =
         plan.rows.iter().any(|state| state.row == OTHER_K3S && state.verdict != HostVerdict::Skipped);
     if has_foreign_k3s {
@@ -414,6 +423,21 @@ pub fn plan(facts: &HostFacts, wanted: &HostRequirements) -> HostPlan {
 
 /// The row that reports a k3s that Muster did not install. It is in a plan only if such a k3s runs, or may run.
 const OTHER_K3S: &str = "other-k3s";
+
+/// The finding for a name in `host.skip` that no row has.
+fn report_unknown_skip(name: &str) -> HostFinding {
+    HostFinding {
+        row: "host.skip".into(),
+        level: Level::Recommended,
+        verdict: HostVerdict::Unknown,
+        blocks: Blocks::Nothing,
+        why: Why::new(
+            Rule::HostSkip,
+            format!("host.skip names no row: {name:?}"),
+            format!("the nearest row is {:?}", nearest_row(name)),
+        ),
+    }
+}
 
 fn judge(row: &Row, facts: &HostFacts, wanted: &HostRequirements) -> Option<RowResult> {
     match row.kind {
@@ -440,10 +464,12 @@ fn judge_skipped(row: &Row, facts: &HostFacts) -> RowResult {
 fn add_row(plan: &mut HostPlan, row: &'static Row, result: RowResult, wanted: &HostRequirements) {
     let rule = format!("host.{}", row.name);
     let planned = !result.steps.is_empty();
-    // Once k3s runs here, a finding that would block everything blocks nothing, because a stopped Muster could not
-    // heal the cluster.
-    let effective_blocks =
-        |blocks| if wanted.k3s_runs && blocks == Blocks::Everything { Blocks::Nothing } else { blocks };
+    let blocks = match row.blocks {
+        _ if !result.blocks => Blocks::Nothing,
+        // Once k3s runs here, no finding may stop Muster, because it could then not heal the cluster.
+        Blocks::Everything if wanted.k3s_runs => Blocks::Nothing,
+        blocks => blocks,
+    };
     for (verdict, detail, next) in result.findings {
         let next =
             if wanted.unprivileged && verdict == HostVerdict::Unknown { AS_ROOT.to_owned() } else { next };
@@ -451,7 +477,7 @@ fn add_row(plan: &mut HostPlan, row: &'static Row, result: RowResult, wanted: &H
             row: row.name.into(),
             level: row.level,
             verdict,
-            blocks: if result.blocks { effective_blocks(row.blocks) } else { Blocks::Nothing },
+            blocks,
             why: Why::with_rule_name(rule.clone(), detail, next),
         });
     }

@@ -29,20 +29,11 @@ const fn port(
     protocol: Protocol,
     first: u16,
     last: u16,
-    on: Applies,
+    roles: Applies,
     from: &'static str,
-    what: &'static str,
+    purpose: &'static str,
 ) -> Port {
-    Port {
-        protocol,
-        first: Some(first),
-        last,
-        roles: on,
-        from,
-        is_only_for_nodes: false,
-        backend: None,
-        purpose: what,
-    }
+    Port { protocol, first: Some(first), last, roles, from, is_only_for_nodes: false, backend: None, purpose }
 }
 
 impl Port {
@@ -73,7 +64,7 @@ pub const PORTS: &[Port] = &[
 /// The TCP ports that k3s's nodes need to reach on each other.
 pub const PEER_PORTS: [u16; 4] = [6443, 2379, 2380, 10250];
 
-const fn gossip(protocol: Protocol, what: &'static str) -> Port {
+const fn gossip(protocol: Protocol, purpose: &'static str) -> Port {
     Port {
         protocol,
         first: None,
@@ -82,7 +73,7 @@ const fn gossip(protocol: Protocol, what: &'static str) -> Port {
         from: "all nodes",
         is_only_for_nodes: false,
         backend: None,
-        purpose: what,
+        purpose,
     }
 }
 
@@ -132,7 +123,7 @@ impl OpenPorts {
     }
 
     /// The ports for a role. Each of `networks` is a comma-separated list.
-    pub fn new(role: WantedRole, backend: &str, gossip: u16, networks: &[&str]) -> Self {
+    pub fn new(role: WantedRole, backend: &str, gossip_port: u16, networks: &[&str]) -> Self {
         let networks = networks.iter().flat_map(|list| list.split(','));
         let mut open_ports = Self {
             cluster_networks: networks.map(|cidr| cidr.trim().to_owned()).collect(),
@@ -140,7 +131,10 @@ impl OpenPorts {
         };
         let is_needed = |port: &&Port| port.roles.to(role) && port.backend.is_none_or(|name| name == backend);
         for port in PORTS.iter().filter(is_needed) {
-            let (first, last) = port.first.map_or((gossip, gossip), |first| (first, port.last));
+            let (first, last) = match port.first {
+                Some(first) => (first, port.last),
+                None => (gossip_port, gossip_port),
+            };
             let ports =
                 if port.is_only_for_nodes { &mut open_ports.node_only_ports } else { &mut open_ports.ports };
             ports.insert((port.protocol, first, last));
@@ -153,14 +147,17 @@ impl OpenPorts {
         let name = |(protocol, first, last): &(Protocol, u16, u16)| {
             format!("{} {}", protocol.word().to_uppercase(), port_range(*first, *last, '-'))
         };
-        let nodes = match Vec::from_iter(self.nodes.iter().map(String::as_str)).join(" and ") {
-            nodes if nodes.is_empty() => "the nodes".to_owned(),
-            nodes => format!("the nodes ({nodes})"),
+        let nodes = if self.nodes.is_empty() {
+            "the nodes".to_owned()
+        } else {
+            format!("the nodes ({})", Vec::from_iter(self.nodes.iter().map(String::as_str)).join(" and "))
         };
         let mut parts: Vec<String> = self.ports.iter().map(name).collect();
         parts.extend(self.node_only_ports.iter().map(|port| format!("{} only from {nodes}", name(port))));
         parts.extend(self.cluster_networks.iter().map(|network| format!("all from {network}")));
-        parts.extend(self.vrrp.then(|| "VRRP (IP protocol 112)".to_owned()));
+        if self.vrrp {
+            parts.push("VRRP (IP protocol 112)".to_owned());
+        }
         parts.join(", ")
     }
 
@@ -197,7 +194,8 @@ pub(crate) fn opens_node_only_port(rule: &str) -> bool {
 pub fn document_ports() -> String {
     let mut text = String::from("| port | on | from | what |\n|---|---|---|---|\n");
     for port in PORTS {
-        let number = port.first.map_or("7846".to_owned(), |first| port_range(first, port.last, '-'));
+        let default_gossip_port = "7846".to_owned();
+        let number = port.first.map_or(default_gossip_port, |first| port_range(first, port.last, '-'));
         let on = match port.roles {
             Applies::Every => "every node",
             Applies::Server => "servers",

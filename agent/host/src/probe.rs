@@ -26,7 +26,7 @@ use crate::{
 
 /// `tree` is the host's root file system, and `scope` says whether that is a running machine or an OS image.
 pub fn probe_as(tree: &Tree, scope: Scope) -> HostFacts {
-    collect(tree, scope, None)
+    collect(tree, scope, /* known_listeners: */ None)
 }
 
 /// Like [`probe_as`], with a custom data directory for k3s.
@@ -53,7 +53,7 @@ pub(super) fn probe_again(tree: &Tree, scope: Scope, before: &HostFacts) -> Host
 fn collect(tree: &Tree, scope: Scope, known_listeners: Option<Known<Vec<Listener>>>) -> HostFacts {
     let owner = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
     let live = (scope == Scope::Live).then(|| live::live(tree, known_listeners));
-    HostFacts { owner, files: files(tree, scope), live, examined: None }
+    HostFacts { owner, files: read_file_facts(tree, scope), live, examined: None }
 }
 
 /// Directories of units, where a name in an earlier one hides it in a later one.
@@ -82,10 +82,16 @@ fn iptables_program(tree: &Tree) -> Known<String> {
     real.map(|path| path.rsplit('/').next().unwrap_or_default().to_owned())
 }
 
-fn files(tree: &Tree, scope: Scope) -> FileFacts {
+fn read_file_facts(tree: &Tree, scope: Scope) -> FileFacts {
     let os = tree.read_text("/etc/os-release").or_else(|| tree.read_text("/usr/lib/os-release"));
     let enabled = read_enabled_units(tree);
-    let (builtin, loadable) = module_files(tree, scope);
+    let kernels = list_kernels(tree, scope);
+    let builtin = kernels.as_ref().and_then(|kernels| list_common_modules(tree, kernels, "modules.builtin"));
+    let loadable = kernels.and_then(|kernels| match scope {
+        Scope::Live => list_common_modules(tree, &kernels, "modules.dep"),
+        // This list is long, and is needed only for a running kernel.
+        Scope::Image => Known::Absent,
+    });
     let ufw = tree.read_text("/etc/ufw/ufw.conf").and_then(|text| {
         let is_enabled = text.lines().any(|line| line.trim().eq_ignore_ascii_case("enabled=yes"));
         if is_enabled { Known::Yes(()) } else { Known::Absent }
@@ -94,7 +100,7 @@ fn files(tree: &Tree, scope: Scope) -> FileFacts {
         os: os.map(|text| kernel::parse_os_release(&text)),
         fstab: tree.file_state(FSTAB),
         systemd: any_there(tree, &["/usr/lib/systemd/system", "/lib/systemd/system"]),
-        units: units(tree, scope, &enabled),
+        units: read_swap_units(tree, scope, &enabled),
         firewalls: read_firewalls(tree, &enabled, &ufw),
         iptables_program: iptables_program(tree),
         enabled_units: enabled,
@@ -119,7 +125,7 @@ fn files(tree: &Tree, scope: Scope) -> FileFacts {
         firewalld_policies: FIREWALLD_FILES.map(|path| tree.file_state(path)),
         sudo_path_file: sudo_path_file(tree),
         multipath_excludes_disks: multipath_excludes_disks(tree),
-        package_manager: manager(tree),
+        package_manager: find_package_manager(tree),
         packages: Package::ALL.map(|package| (package, probe_package(tree, package))).into(),
         selinux_policy: any_there(
             tree,
@@ -147,7 +153,7 @@ pub(super) fn probe_package(tree: &Tree, package: Package) -> Known<()> {
     any_there(tree, package.programs())
 }
 
-fn manager(tree: &Tree) -> Known<Manager> {
+fn find_package_manager(tree: &Tree) -> Known<Manager> {
     for (manager, programs) in Manager::ALL {
         for program in programs {
             if try_known!(tree.exists(program)).is_some() {
@@ -181,7 +187,11 @@ fn is_searched(tree: &Tree, scope: Scope, path: &str) -> bool {
 }
 
 /// The units that can turn swap on.
-fn units(tree: &Tree, scope: Scope, enabled: &Known<BTreeSet<String>>) -> Known<BTreeMap<String, HostUnit>> {
+fn read_swap_units(
+    tree: &Tree,
+    scope: Scope,
+    enabled: &Known<BTreeSet<String>>,
+) -> Known<BTreeMap<String, HostUnit>> {
     let mut found = BTreeSet::new();
     for directory in UNIT_DIRECTORIES.iter().filter(|path| is_searched(tree, scope, path)) {
         let names = try_known!(tree.list_names(directory)).into_iter().flatten();
@@ -223,35 +233,31 @@ fn zram(tree: &Tree, scope: Scope) -> Known<Vec<ZramConfig>> {
     Known::Yes(configs)
 }
 
-/// Modules that are built in and that can be loaded: of the running kernel, or common to every kernel of an
-/// image.
-fn module_files(tree: &Tree, scope: Scope) -> (Known<BTreeSet<String>>, Known<BTreeSet<String>>) {
-    let kernels = match scope {
+/// The release of the running kernel, or of every kernel in an image.
+fn list_kernels(tree: &Tree, scope: Scope) -> Known<Vec<String>> {
+    match scope {
         Scope::Live => {
             tree.read_text("/proc/sys/kernel/osrelease").map(|release| vec![release.trim().to_owned()])
         }
         Scope::Image => tree.list_names("/usr/lib/modules").or_else(|| tree.list_names("/lib/modules")),
-    };
-    let kernels = match kernels {
-        Known::Yes(kernels) => kernels,
-        Known::Absent => return (Known::Absent, Known::Absent),
-        Known::Unknown(unread) => return (Known::Unknown(unread.clone()), Known::Unknown(unread)),
-    };
-    let list_common_modules = |file: &str| {
-        let mut common: Option<BTreeSet<String>> = None;
-        for release in &kernels {
-            let text = tree
-                .read_text(&format!("/lib/modules/{release}/{file}"))
-                .or_else(|| tree.read_text(&format!("/usr/lib/modules/{release}/{file}")));
-            let Some(text) = try_known!(text) else { continue };
-            let set = kernel::parse_module_paths(&text);
-            common = Some(common.map_or(set.clone(), |before| before.intersection(&set).cloned().collect()));
+    }
+}
+
+/// The modules that all these kernels list in `file`. A kernel without that file is left out.
+fn list_common_modules(tree: &Tree, kernels: &[String], file: &str) -> Known<BTreeSet<String>> {
+    let mut common: Option<BTreeSet<String>> = None;
+    for release in kernels {
+        let text = tree
+            .read_text(&format!("/lib/modules/{release}/{file}"))
+            .or_else(|| tree.read_text(&format!("/usr/lib/modules/{release}/{file}")));
+        let Some(text) = try_known!(text) else { continue };
+        let mut modules = kernel::parse_module_paths(&text);
+        if let Some(earlier) = &common {
+            modules.retain(|module| earlier.contains(module));
         }
-        common.map_or(Known::Absent, Known::Yes)
-    };
-    // The list of loadable modules is long, and is needed only for a running kernel.
-    let loadable = if scope == Scope::Live { list_common_modules("modules.dep") } else { Known::Absent };
-    (list_common_modules("modules.builtin"), loadable)
+        common = Some(modules);
+    }
+    common.map_or(Known::Absent, Known::Yes)
 }
 
 /// The operator's own file that sets logind's `InhibitDelayMaxSec`, if any. Muster's drop-in and the kubelet's do
@@ -274,10 +280,10 @@ fn find_operators_logind_file(tree: &Tree) -> Known<String> {
 fn automatic_reboot(tree: &Tree) -> Known<String> {
     const DIRECTORY: &str = "/etc/apt/apt.conf.d";
     let names = try_known!(tree.list_names(DIRECTORY)).unwrap_or_default();
-    let is_read = |name: &&String| name.ends_with(".conf") || !name.contains(['.', '~']);
+    let is_read_by_apt = |name: &&String| name.ends_with(".conf") || !name.contains(['.', '~']);
 
     let mut found = Known::Absent;
-    for path in names.iter().filter(is_read).map(|name| format!("{DIRECTORY}/{name}")) {
+    for path in names.iter().filter(is_read_by_apt).map(|name| format!("{DIRECTORY}/{name}")) {
         let text = try_known!(tree.read_text(&path)).unwrap_or_default().to_ascii_lowercase();
         for line in text.lines() {
             let mut words = line.split([' ', '\t', '"', ';']).filter(|word| !word.is_empty());
@@ -329,10 +335,14 @@ fn read_other_sysctl_files(tree: &Tree, scope: Scope) -> Known<Vec<SysctlFile>> 
         && let Known::Yes(text) = tree.read_text("/etc/sysctl.conf")
     {
         let assignments = sysctl::parse_file(&text);
-        // The plan compares names to tell which files are read after Muster's: "0" is first, and "" means last.
-        let (at, name) =
-            if reads_sysctl_conf_first(tree) { (0, "0".to_owned()) } else { (files.len(), String::new()) };
-        files.insert(at, SysctlFile { path: "/etc/sysctl.conf".into(), name, assignments });
+        let path = "/etc/sysctl.conf".to_owned();
+        // The plan tells by a file's `name` whether it is read after Muster's, so this file gets a made-up one. "0"
+        // sorts before Muster's, and the plan takes an empty name to mean "last".
+        if reads_sysctl_conf_first(tree) {
+            files.insert(0, SysctlFile { path, name: "0".to_owned(), assignments });
+        } else {
+            files.push(SysctlFile { path, name: String::new(), assignments });
+        }
     }
     Known::Yes(files)
 }
@@ -342,9 +352,11 @@ fn read_other_sysctl_files(tree: &Tree, scope: Scope) -> Known<Vec<SysctlFile>> 
 fn reads_sysctl_conf_first(tree: &Tree) -> bool {
     let has_original_script =
         tree.read_text("/etc/init.d/sysctl").yes().is_some_and(|text| text.contains("BSD_sysctl"));
-    has_original_script && ["/sbin/sysctl", "/usr/sbin/sysctl", "/bin/sysctl"].into_iter().any(
-        |path| matches!(tree.read(path), Ok(Some(FileState::Link { target })) if target.ends_with("/busybox")),
-    )
+    let is_busybox = |path: &str| match tree.read(path) {
+        Ok(Some(FileState::Link { target })) => target.ends_with("/busybox"),
+        _ => false,
+    };
+    has_original_script && ["/sbin/sysctl", "/usr/sbin/sysctl", "/bin/sysctl"].into_iter().any(is_busybox)
 }
 
 /// Finds the names of the processes that hold the listening sockets on these ports. It walks `/proc/*/fd`, so

@@ -55,33 +55,50 @@ pub fn logind_file(period: std::time::Duration) -> String {
 /// Two firewalld policies (firewalld.policy(5), since 0.9). The first opens ports on the host, and trusts the pod and
 /// service networks. The second forwards those networks' traffic. With policies, the operator's zones stay unchanged.
 pub fn firewalld_policies(open_ports: &OpenPorts) -> [String; 2] {
-    let policy = |egress: &str, body: String| {
-        format!(
-            "<?xml version=\"1.0\" encoding=\"utf-8\"?>\n\
-             <!-- Written by muster: `muster plan` says why, `muster revert` takes it back. -->\n\
-             <policy target=\"CONTINUE\" priority=\"-100\">\n  <ingress-zone name=\"ANY\"/>\n  \
-             <egress-zone name=\"{egress}\"/>\n{body}</policy>\n"
-        )
-    };
-    let rule = |side: &str, network: &String, port: &str| {
-        let family = if network.contains(':') { "ipv6" } else { "ipv4" };
-        format!(
-            "  <rule family=\"{family}\">\n    <{side} address=\"{network}\"/>\n{port}    <accept/>\n  </rule>\n"
-        )
-    };
-    let port_element = |(protocol, first, last): &(Protocol, u16, u16)| {
-        format!("  <port port=\"{}\" protocol=\"{}\"/>\n", port_range(*first, *last, '-'), protocol.word())
-    };
-    let mut ports: String = open_ports.ports.iter().map(port_element).collect();
-    for port in open_ports.node_only_ports.iter().map(|port| format!("  {}", port_element(port))) {
-        ports.extend(open_ports.nodes.iter().map(|nodes| rule("source", nodes, &port)));
+    let mut to_host: String = open_ports.ports.iter().map(port_element).collect();
+    for range in &open_ports.node_only_ports {
+        let indented_port = format!("  {}", port_element(range));
+        for nodes in &open_ports.nodes {
+            to_host += &accept_rule("source", nodes, Some(indented_port.as_str()));
+        }
     }
-    let vrrp = if open_ports.vrrp { "  <protocol value=\"vrrp\"/>\n" } else { "" };
-    let from_cluster: String =
-        open_ports.cluster_networks.iter().map(|network| rule("source", network, "")).collect();
-    let to_cluster: String =
-        open_ports.cluster_networks.iter().map(|network| rule("destination", network, "")).collect();
-    [policy("HOST", ports + vrrp + &from_cluster), policy("ANY", from_cluster + &to_cluster)]
+    if open_ports.vrrp {
+        to_host += "  <protocol value=\"vrrp\"/>\n";
+    }
+
+    let mut from_cluster = String::new();
+    let mut to_cluster = String::new();
+    for network in &open_ports.cluster_networks {
+        from_cluster += &accept_rule("source", network, /* port: */ None);
+        to_cluster += &accept_rule("destination", network, /* port: */ None);
+    }
+    [
+        policy("HOST", &format!("{to_host}{from_cluster}")),
+        policy("ANY", &format!("{from_cluster}{to_cluster}")),
+    ]
+}
+
+fn policy(egress_zone: &str, body: &str) -> String {
+    format!(
+        "<?xml version=\"1.0\" encoding=\"utf-8\"?>\n\
+         <!-- Written by muster: `muster plan` says why, `muster revert` takes it back. -->\n\
+         <policy target=\"CONTINUE\" priority=\"-100\">\n  <ingress-zone name=\"ANY\"/>\n  \
+         <egress-zone name=\"{egress_zone}\"/>\n{body}</policy>\n"
+    )
+}
+
+/// A rich rule that accepts the packets whose `side` (`source` or `destination`) is in `network`. `port` is an element
+/// that limits the rule to some ports.
+fn accept_rule(side: &str, network: &str, port: Option<&str>) -> String {
+    let family = if network.contains(':') { "ipv6" } else { "ipv4" };
+    let port = port.unwrap_or_default();
+    format!(
+        "  <rule family=\"{family}\">\n    <{side} address=\"{network}\"/>\n{port}    <accept/>\n  </rule>\n"
+    )
+}
+
+fn port_element(&(protocol, first, last): &(Protocol, u16, u16)) -> String {
+    format!("  <port port=\"{}\" protocol=\"{}\"/>\n", port_range(first, last, '-'), protocol.word())
 }
 
 #[cfg(test)]

@@ -25,10 +25,11 @@ fn blocked_activity(blocks: Blocks) -> &'static str {
 
 /// A finding without its advice.
 pub(super) fn finding_line(finding: &HostFinding) -> String {
-    match blocked_activity(finding.blocks) {
-        "" => format!("{}: {}", finding.row, finding.why.detail),
-        what => format!("{}: {} [stops this host from {what}]", finding.row, finding.why.detail),
+    let line = format!("{}: {}", finding.row, finding.why.detail);
+    if finding.blocks == Blocks::Nothing {
+        return line;
     }
+    format!("{line} [stops this host from {}]", blocked_activity(finding.blocks))
 }
 
 /// Renders the plan: a table of rows, the steps, the tasks left to a person, and the roles that the machine
@@ -74,11 +75,18 @@ pub fn render_table(plan: &HostPlan) -> String {
         1 => write!(text, "\n1 step to do."),
         steps => write!(text, "\n{steps} steps to do."),
     };
-    let _ = writeln!(text, " {}", verdict(plan));
+    let _ = writeln!(text, " {}", conclusion(plan));
     text
 }
 
-fn verdict(plan: &HostPlan) -> &'static str {
+fn conclusion(plan: &HostPlan) -> &'static str {
+    let is_balancer = plan.balances;
+    if is_balancer {
+        return match plan.blocks() {
+            Blocks::Everything => "This machine cannot be a balancer yet, for the reasons above.",
+            Blocks::Server | Blocks::Nothing => "This machine can be a balancer. It needs no k3s.",
+        };
+    }
     // A requirement that could not be checked blocks too, but does not prove that the machine is unfit.
     let is_proven_to_block = |blocks| {
         plan.findings
@@ -86,10 +94,6 @@ fn verdict(plan: &HostPlan) -> &'static str {
             .any(|finding| finding.blocks == blocks && finding.verdict == HostVerdict::Missing)
     };
     match (plan.scope, plan.blocks()) {
-        (_, Blocks::Everything) if plan.balances => {
-            "This machine cannot be a balancer yet, for the reasons above."
-        }
-        _ if plan.balances => "This machine can be a balancer. It needs no k3s.",
         (Scope::Image, Blocks::Nothing) => "Machines made from this image can run k3s.",
         (Scope::Live, Blocks::Nothing) => "This machine can run k3s as a server or as an agent.",
         (_, Blocks::Server) if is_proven_to_block(Blocks::Server) => {

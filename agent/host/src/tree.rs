@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use muster_core::types::{Known, first_cause};
+use muster_core::types::{Known, first_cause, try_known};
 use muster_sys::edge::fs;
 
 use crate::{Content, FileState, HostError};
@@ -113,25 +113,22 @@ impl Tree {
         })
     }
 
-    /// Follows all links of a path within the tree. For a missing path, follows those of its nearest existing
+    /// Follows all links of a path within the tree. For a missing path, the result is that of its nearest existing
     /// directory.
     pub fn real_path(&self, path: &Path) -> Known<String> {
-        for ancestor in path.ancestors() {
-            let Some(name) = ancestor.to_str() else { continue };
-            let at = match self.resolve_inside(name) {
-                Ok(Some(at)) => at.canonicalize(),
-                Ok(None) => continue,
-                Err(error) => return Known::unknown(name.to_owned(), first_cause(&error)),
+        for ancestor in path.ancestors().filter_map(Path::to_str) {
+            let Some(location) = try_known!(to_known(ancestor, self.resolve_inside(ancestor))) else {
+                continue;
             };
-            let root = self.root.canonicalize();
-            return match (at, root) {
-                (Err(error), _) if error.kind() == ErrorKind::NotFound => continue,
-                (Ok(at), Ok(root)) => {
-                    let relative = at.strip_prefix(root).unwrap_or(&at);
-                    Known::Yes(format!("/{}", relative.to_string_lossy().trim_start_matches('/')))
-                }
-                (Err(error), _) | (_, Err(error)) => Known::unknown(name.to_owned(), error.to_string()),
+            let real = match location.canonicalize() {
+                Ok(real) => real,
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                Err(error) => return Known::unknown(ancestor.to_owned(), error.to_string()),
             };
+            return Known::of_result(ancestor.to_owned(), self.root.canonicalize()).map(|root| {
+                let within_root = real.strip_prefix(root).unwrap_or(&real);
+                format!("/{}", within_root.to_string_lossy().trim_start_matches('/'))
+            });
         }
         Known::Absent
     }
@@ -149,6 +146,7 @@ impl Tree {
             Ok(real) if real.starts_with(&root) => Ok(Some(real)),
             Ok(_) => Err(HostError::Outside { path: full_path }),
             Err(error) if error.kind() == ErrorKind::NotFound => match fs::known_there(&full_path) {
+                // The name exists but its target does not, so this is a dangling link, which may point outside.
                 Known::Yes(()) => Err(HostError::Outside { path: full_path }),
                 Known::Absent => Ok(None),
                 Known::Unknown(unread) => Err(fs::FsError::from(unread).into()),

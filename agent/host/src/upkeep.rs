@@ -48,7 +48,8 @@ pub struct Upkeep {
 struct RepairRecord {
     times: u32,
     tried_at: Instant,
-    what: String,
+    /// The first step of the latest repair, in words.
+    first_step: String,
     failure: Option<String>,
 }
 
@@ -68,20 +69,16 @@ impl Upkeep {
         self.repairs.retain(|row, record| {
             record.failure.is_none() || found.in_backoff.contains(row) || found.drifted.contains(row)
         });
-        for row in &found.drifted {
-            let reports_of_row = || found.reports.iter().filter(|report| report.row == *row);
-            let mut failure = reports_of_row().find_map(|report| match &report.outcome {
-                StepOutcome::Failed(cause) | StepOutcome::ChangedByOthers(cause) => Some(cause.clone()),
-                StepOutcome::Done | StepOutcome::AlreadySo => None,
-            });
-            if reports_of_row().next().is_none() {
-                failure = Some("it cannot be set from here: muster doctor".to_owned());
-            }
-            let times = self.repairs.get(row).map_or(0, |record| record.times);
-            let what =
-                reports_of_row().map(|report| report.what.as_str()).next().unwrap_or_default().to_owned();
-            self.repairs
-                .insert(row, RepairRecord { times: times.saturating_add(1), tried_at: now, what, failure });
+        for &row in &found.drifted {
+            let reports: Vec<&StepReport> = found.reports.iter().filter(|report| report.row == row).collect();
+            let earlier_times = self.repairs.get(row).map_or(0, |record| record.times);
+            let record = RepairRecord {
+                times: earlier_times.saturating_add(1),
+                tried_at: now,
+                first_step: reports.first().map(|report| report.what.clone()).unwrap_or_default(),
+                failure: find_failure(&reports),
+            };
+            self.repairs.insert(row, record);
         }
         !found.drifted.is_empty() || self.repairs.len() != count_before
     }
@@ -92,6 +89,18 @@ impl Upkeep {
     }
 }
 
+/// Why the repair of a row failed, from the reports of its steps. `None` if it succeeded.
+fn find_failure(reports: &[&StepReport]) -> Option<String> {
+    // The plan had no step for this row.
+    if reports.is_empty() {
+        return Some("it cannot be set from here: muster doctor".to_owned());
+    }
+    reports.iter().find_map(|report| match &report.outcome {
+        StepOutcome::Failed(cause) | StepOutcome::ChangedByOthers(cause) => Some(cause.clone()),
+        StepOutcome::Done | StepOutcome::AlreadySo => None,
+    })
+}
+
 fn fault(row: &Row, record: &RepairRecord) -> Option<Why> {
     let name = row.name;
     let subject = subject(row);
@@ -100,9 +109,11 @@ fn fault(row: &Row, record: &RepairRecord) -> Option<Why> {
         Some(_) if row.level == Level::Recommended => return None,
         Some(cause) => format!("{subject} is not as k3s needs it, and Muster could not set it: {cause}"),
         None => {
-            let RepairRecord { times, what, .. } = record;
+            let RepairRecord { times, first_step, .. } = record;
             let times = if *times == 1 { String::new() } else { format!(", {times} times now") };
-            format!("something changed {subject} while k3s runs here; Muster set it back{times}: {what}")
+            format!(
+                "something changed {subject} while k3s runs here; Muster set it back{times}: {first_step}"
+            )
         }
     };
     let next = format!(
@@ -180,11 +191,11 @@ fn is_interface_forwarding_off(key: &str, tree: &Tree, wanted: &HostRequirements
     if !matches!(key, FORWARDING | IPV6_FORWARDING) {
         return false;
     }
-    let Known::Yes(all) = switches(tree) else { return false };
+    let Known::Yes(forwarding_sysctls) = switches(tree) else { return false };
     let [v4, v6] =
         [RouteTable::V4, RouteTable::V6].map(|table| default_route_interface(&routes(tree, table)));
     let node_interface = wanted.interface.as_ref().or(v4.yes()).or(v6.yes()).map(String::as_str);
-    !super::plan::list_disabled_among(key, &all, node_interface).is_empty()
+    !super::plan::list_disabled_among(key, &forwarding_sysctls, node_interface).is_empty()
 }
 
 #[cfg(test)]

@@ -57,14 +57,13 @@ impl CaBundle {
         &self.pem
     }
 
-    /// The certificates that the hash vouches for, as PEM: the root and the CAs below it, or all of a bundle that
-    /// is hashed byte for byte. Others are dropped, because anyone can add a CA next to a root without changing
-    /// the hash.
+    /// The certificates that the hash vouches for, as PEM: the root and the CAs below it, or all of a bundle that is
+    /// hashed byte for byte. Others are dropped, because anyone can add a CA next to a root without changing the hash.
     pub fn pinned_pem(&self) -> Vec<u8> {
         let Some(root) = &self.root else { return self.pem.clone() };
         let blocks = blocks(&self.pem);
         let below = follow_signatures(&blocks, |der, _| der == root, Direction::ToChildren);
-        let text = |(_, der): &Block<'_>| {
+        let text = |Block { der, .. }: &Block<'_>| {
             format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", STANDARD.encode(der))
         };
         below.into_iter().map(text).collect::<String>().into_bytes()
@@ -82,7 +81,7 @@ impl CaBundle {
         let blocks = blocks(&self.pem);
         let has_root_key =
             |_: &[u8], other: &X509Certificate<'_>| other.public_key().raw == root.public_key().raw;
-        let hashes = |(text, der): &Block<'_>| {
+        let hashes = |Block { text, der }: &Block<'_>| {
             [*text, der.as_slice()].map(|bytes| CaHash::from_digest(digest(&SHA256, bytes).as_ref()))
         };
         follow_signatures(&blocks, has_root_key, Direction::ToIssuers).into_iter().flat_map(hashes).collect()
@@ -94,15 +93,19 @@ impl CaBundle {
     }
 }
 
-/// A certificate of a bundle: the text that it would have as a file of its own, and its DER.
-type Block<'a> = (&'a [u8], Vec<u8>);
+/// A certificate of a bundle. `text` is the PEM that it would have as a file of its own.
+struct Block<'a> {
+    text: &'a [u8],
+    der: Vec<u8>,
+}
 
 fn blocks(pem: &[u8]) -> Vec<Block<'_>> {
     const BEGIN: &[u8] = b"-----BEGIN CERTIFICATE-----";
     let begins: Vec<usize> = (0..pem.len()).filter(|at| pem[*at..].starts_with(BEGIN)).collect();
     let ends = begins.iter().skip(1).copied().chain([pem.len()]);
     let texts = begins.iter().zip(ends).map(|(begin, end)| &pem[*begin..end]);
-    texts.filter_map(|text| Some((text, Pem::iter_from_buffer(text).next()?.ok()?.contents))).collect()
+    let decode = |text: &[u8]| Some(Pem::iter_from_buffer(text).next()?.ok()?.contents);
+    texts.filter_map(|text| decode(text).map(|der| Block { text, der })).collect()
 }
 
 enum Direction {
@@ -116,10 +119,13 @@ fn follow_signatures<'a, 'b>(
     is_start: impl Fn(&[u8], &X509Certificate<'_>) -> bool,
     direction: Direction,
 ) -> Vec<&'b Block<'a>> {
-    let parsed = blocks.iter().filter_map(|block| Some((block, X509Certificate::from_der(&block.1).ok()?.1)));
-    let cas: Vec<_> = parsed.filter(|(_, certificate)| certificate.is_ca()).collect();
+    let parsed =
+        blocks.iter().filter_map(|block| Some((block, X509Certificate::from_der(&block.der).ok()?.1)));
+    let (ca_blocks, cas): (Vec<&'b Block<'a>>, Vec<X509Certificate<'_>>) =
+        parsed.filter(|(_, certificate)| certificate.is_ca()).unzip();
     // Indices into `cas`, which also serve as the queue of a breadth-first search.
-    let mut reached: Vec<usize> = (0..cas.len()).filter(|at| is_start(&cas[*at].0.1, &cas[*at].1)).collect();
+    let mut reached: Vec<usize> =
+        (0..cas.len()).filter(|at| is_start(&ca_blocks[*at].der, &cas[*at])).collect();
     let mut queue_position = 0;
     let mut checks_left = MAX_SIGNATURE_CHECKS;
     while checks_left > 0
@@ -127,8 +133,8 @@ fn follow_signatures<'a, 'b>(
     {
         for other in 0..cas.len() {
             let (issuer, child) = match direction {
-                Direction::ToChildren => (&cas[from].1, &cas[other].1),
-                Direction::ToIssuers => (&cas[other].1, &cas[from].1),
+                Direction::ToChildren => (&cas[from], &cas[other]),
+                Direction::ToIssuers => (&cas[other], &cas[from]),
             };
             if checks_left == 0 || !may_have_signed(issuer, child) || reached.contains(&other) {
                 continue;
@@ -140,7 +146,7 @@ fn follow_signatures<'a, 'b>(
         }
         queue_position += 1;
     }
-    reached.into_iter().map(|at| cas[at].0).collect()
+    reached.into_iter().map(|at| ca_blocks[at]).collect()
 }
 
 /// The DER of the root by which k3s hashes this bundle; `None` where it hashes the bytes.
@@ -169,7 +175,7 @@ type CaCertificate<'a> = (&'a [u8], X509Certificate<'a>);
 
 /// The DER of the root among `others` that `child` chains to.
 fn root_of<'a>(
-    child: &CaCertificate<'a>,
+    (child_der, child): &CaCertificate<'a>,
     others: &[CaCertificate<'a>],
     depth_left: usize,
     checks_left: &mut u32,
@@ -178,17 +184,18 @@ fn root_of<'a>(
         return None;
     }
     // If a root is in the bundle twice, its first copy chains to the second.
-    if let Some((der, _)) = others.iter().find(|(der, other)| *der == child.0 && is_root(other)) {
+    if let Some((der, _)) = others.iter().find(|(der, other)| der == child_der && is_root(other)) {
         return Some(*der);
     }
     let mut signers = Vec::new();
-    for other in others.iter().filter(|other| other.0 != child.0 && may_have_signed(&other.1, &child.1)) {
+    for candidate in others.iter().filter(|(der, other)| der != child_der && may_have_signed(other, child)) {
+        let (issuer_der, issuer) = candidate;
         *checks_left = checks_left.checked_sub(1)?;
-        if child.1.verify_signature(Some(other.1.public_key())).is_ok() {
-            if is_root(&other.1) {
-                return Some(other.0);
+        if child.verify_signature(Some(issuer.public_key())).is_ok() {
+            if is_root(issuer) {
+                return Some(*issuer_der);
             }
-            signers.push(other);
+            signers.push(candidate);
         }
     }
     signers.into_iter().find_map(|next| root_of(next, others, depth_left - 1, checks_left))
@@ -326,7 +333,7 @@ pub(super) mod tests {
     }
 
     fn pinned(bundle: &CaBundle) -> Vec<Vec<u8>> {
-        blocks(&bundle.pinned_pem()).into_iter().map(|(_, der)| der).collect()
+        blocks(&bundle.pinned_pem()).into_iter().map(|block| block.der).collect()
     }
 
     #[test]

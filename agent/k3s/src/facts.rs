@@ -37,12 +37,12 @@ pub fn parse_version(text: &str) -> Option<&str> {
 /// pass to etcd or the API server. A file that cannot be parsed yields the key [`UNREADABLE`].
 pub fn list_cluster_deciding_keys(text: &str) -> Vec<String> {
     match read_mapping(text) {
-        Ok(map) => map.iter().filter_map(|(key, value)| describe_if_critical(key, value)).collect(),
+        Ok(map) => map.iter().filter_map(|(key, value)| describe_if_deciding(key, value)).collect(),
         Err(_) => vec![UNREADABLE.to_owned()],
     }
 }
 
-fn describe_if_critical(key: &str, value: &Value) -> Option<String> {
+fn describe_if_deciding(key: &str, value: &Value) -> Option<String> {
     if decides_cluster(key) { Some(brief(key)) } else { find_deciding_argument(key, value) }
 }
 
@@ -56,20 +56,25 @@ pub fn find_conflicting_unit_settings(text: &str) -> Vec<String> {
                 found.push(command.to_owned());
             }
         }
-        let mut rest = line;
-        while let Some(at) = rest.find("K3S_") {
-            let name: String = rest[at..]
-                .chars()
-                .take_while(|c| c.is_ascii_uppercase() || *c == '_' || c.is_ascii_digit())
-                .collect();
-            rest = &rest[at + name.len()..];
-            if rest.starts_with('=') && UNSET_VARIABLES.split(' ').any(|unset| unset == name) {
-                found.push(name);
-            }
-        }
+        found.extend(find_conflicting_variables(line));
     }
     found.sort();
     found.dedup();
+    found
+}
+
+/// The `K3S_` variables that `line` assigns, and that Muster's units unset.
+fn find_conflicting_variables(line: &str) -> Vec<String> {
+    let is_name_character = |c: &char| c.is_ascii_uppercase() || c.is_ascii_digit() || *c == '_';
+    let mut found = Vec::new();
+    let mut rest = line;
+    while let Some(start) = rest.find("K3S_") {
+        let name: String = rest[start..].chars().take_while(is_name_character).collect();
+        rest = &rest[start + name.len()..];
+        if rest.starts_with('=') && UNSET_VARIABLES.split(' ').any(|unset| unset == name) {
+            found.push(name);
+        }
+    }
     found
 }
 
@@ -94,10 +99,9 @@ pub struct ListedMember {
 impl ListedMember {
     /// The node name in the member's name, without k3s's random suffix.
     pub fn node_name(&self) -> &str {
+        let is_random = |suffix: &str| suffix.len() == 8 && suffix.bytes().all(|b| b.is_ascii_hexdigit());
         match self.name.rsplit_once('-') {
-            Some((node, suffix)) if suffix.len() == 8 && suffix.bytes().all(|b| b.is_ascii_hexdigit()) => {
-                node
-            }
+            Some((node, suffix)) if is_random(suffix) => node,
             _ => &self.name,
         }
     }
@@ -273,11 +277,11 @@ impl K3sFacts {
     /// Whether this node's object is Ready; absent when there is none.
     pub fn node_ready(&self) -> Known<bool> {
         let node = self.endpoints.as_ref().and_then(|live| live.node.as_ref());
-        let has_just_booted = clock::since_boot() < STALE_READY_PERIOD;
-        node.and_then(|node| {
-            let required_boot_id = if has_just_booted { clock::boot_id() } else { Known::Absent };
-            ready_in(node, required_boot_id.yes())
-        })
+        if clock::since_boot() < STALE_READY_PERIOD {
+            node.and_then(|node| ready_in(node, clock::boot_id().yes()))
+        } else {
+            node.and_then(|node| ready_in(node, /* boot_id: */ None))
+        }
     }
 }
 
@@ -286,7 +290,9 @@ const STALE_READY_PERIOD: std::time::Duration = std::time::Duration::from_secs(3
 
 /// Whether a Node is Ready. A condition from another boot than the given one does not count.
 fn ready_in(node: &NodeInfo, boot_id: Option<&String>) -> Known<bool> {
-    if boot_id.zip(node.boot_id.as_ref()).is_some_and(|(required, reported)| required != reported) {
+    if let (Some(required), Some(reported)) = (boot_id, &node.boot_id)
+        && required != reported
+    {
         return Known::unknown("the Ready condition", "it is from before this boot");
     }
     node.ready.clone().and_then(NodeReady::known)

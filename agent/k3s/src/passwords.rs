@@ -33,25 +33,29 @@ impl Passwords {
 impl PasswordHistory {
     pub fn of(settings: &Settings) -> Self {
         let k3s = &settings.k3s;
+        let derived_server_password = || match settings.cluster_keys() {
+            Some(keys) => keys.server_password,
+            // A worker's token yields no server password.
+            None => Secret::new(String::new()),
+        };
         let newest = Passwords {
-            server: k3s
-                .token
-                .clone()
-                .or_else(|| Some(settings.cluster_keys()?.server_password))
-                .unwrap_or_else(|| Secret::new(String::new())),
+            server: k3s.token.clone().unwrap_or_else(derived_server_password),
             agent: k3s.agent_token.clone().unwrap_or_else(|| settings.worker_keys().agent_password),
         };
-        // A configured `k3s.token` is not derived, so it has no history. A cluster token holds one secret (source) for
-        // each set of passwords, newest first. The first is skipped, because it yields `newest`.
-        let token = if k3s.token.is_none() { settings.token.cluster() } else { None };
-        let older = token.map(successor::password_sources).into_iter().flatten().skip(1).map(|source| {
-            let keys = ClusterKeys::derive(&settings.cluster, &source);
-            Passwords {
-                server: keys.server_password,
-                agent: k3s.agent_token.clone().unwrap_or(keys.agent_password),
+
+        let mut older = Vec::new();
+        // A configured `k3s.token` is not derived, so it has no history.
+        if k3s.token.is_none()
+            && let Some(token) = settings.token.cluster()
+        {
+            // The token holds one secret for each set of passwords. The first one yields `newest`.
+            for secret in successor::password_sources(token).into_iter().skip(1) {
+                let keys = ClusterKeys::derive(&settings.cluster, &secret);
+                let agent = k3s.agent_token.clone().unwrap_or(keys.agent_password);
+                older.push(Passwords { server: keys.server_password, agent });
             }
-        });
-        Self { newest, older: older.collect() }
+        }
+        Self { newest, older }
     }
 
     pub fn newest(&self) -> &Passwords {
@@ -73,14 +77,15 @@ impl PasswordHistory {
     /// The set that k3s last started with as a server.
     pub fn running(&self, paths: &Paths) -> Option<&Passwords> {
         let file = Secret::new(fs::read_text(&paths.data_dir.join("server/cred/passwd")).ok()??);
+        // The server's line reads `PASSWORD,server,server,k3s:server`.
         self.all().find(|set| file.expose().contains(&format!("{},server,", set.server.expose())))
     }
 
     /// The set in the token files that Muster wrote.
     pub fn configured(&self, paths: &Paths) -> Option<&Passwords> {
         [K3sRole::Server, K3sRole::Agent].into_iter().find_map(|role| {
-            let password =
-                TokenFile::password(Secret::new(fs::read_text(&paths.token_file(role)).ok()??).expose());
+            let file = Secret::new(fs::read_text(&paths.token_file(role)).ok()??);
+            let password = TokenFile::password(file.expose());
             self.all().find(|set| set.server == password || set.agent == password)
         })
     }

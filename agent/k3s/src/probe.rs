@@ -75,7 +75,7 @@ pub struct Probe {
     /// k3s releases before April 2024 require it to list etcd's members (`/db/info`), even on loopback.
     server_password: Option<Secret>,
     init: Arc<dyn Init>,
-    version: Arc<dyn BinaryRunner>,
+    runner: Arc<dyn BinaryRunner>,
     http: Arc<Http>,
     binary: Mutex<Option<(FileIdentity, InstalledBinary)>>,
     journal: Mutex<Option<JournalCache>>,
@@ -100,13 +100,19 @@ struct FileIdentity {
     modified: (i64, i64),
 }
 
+/// Why this server's etcd member does not vote.
+enum NonVoter {
+    Learner(Learner),
+    Removed,
+}
+
 impl Probe {
     pub fn new(
         paths: Paths,
         node_name: String,
         server_password: Option<Secret>,
         init: Arc<dyn Init>,
-        version: Arc<dyn BinaryRunner>,
+        runner: Arc<dyn BinaryRunner>,
         http: Arc<Http>,
     ) -> Self {
         let ports = Ports::default();
@@ -116,7 +122,7 @@ impl Probe {
             node_name,
             server_password,
             init,
-            version,
+            runner,
             http,
             binary: Mutex::default(),
             journal: Mutex::default(),
@@ -132,13 +138,9 @@ impl Probe {
     pub async fn read(&self) -> K3sFacts {
         let services = [K3sRole::Server.service(), K3sRole::Agent.service()];
         let mut units = self.init.states(&services).await.into_iter();
-        let mut next_unit = || {
-            units
-                .next()
-                .unwrap_or_else(|| Known::unknown("a unit", "the init system did not report its state"))
-        };
-        let mut server_unit = next_unit();
-        let mut agent_unit = next_unit();
+        let unreported = || Known::unknown("a unit", "the init system did not report its state");
+        let mut server_unit = units.next().unwrap_or_else(unreported);
+        let mut agent_unit = units.next().unwrap_or_else(unreported);
         let foreign_services = list_foreign_services(&self.paths);
         // A foreign service next to Muster's own is reported separately, and must not count as this node's k3s.
         let competing_service =
@@ -186,7 +188,7 @@ impl Probe {
             Ok(None) => return Known::Absent,
             Err(error) => Known::unknown(path.display().to_string(), error.io().to_string()),
         };
-        let line = self.version.version_line(path).await;
+        let line = self.runner.version_line(path).await;
         let version = Known::of_result(format!("the version of {}", path.display()), line).and_then(|line| {
             parse_version(&line).map_or(Known::Absent, |version| Known::Yes(version.to_owned()))
         });
@@ -205,12 +207,10 @@ impl Probe {
         };
         let supervisor = SupervisorApi::new(&self.http);
         let [v4, v6] = loopbacks(port);
-        let mut at = v4;
-        let mut ping = supervisor.ping(&format!("https://{v4}")).await;
-        if ping.is_absent() {
-            (at, ping) = (v6, supervisor.ping(&format!("https://{v6}")).await);
-        }
-        let base = format!("https://{at}");
+        let (at, ping) = match supervisor.ping(&format!("https://{v4}")).await {
+            Known::Absent => (v6, supervisor.ping(&format!("https://{v6}")).await),
+            answer => (v4, answer),
+        };
         if ping.is_absent() {
             // Nothing listens yet, so the other endpoints would refuse the connection, too.
             return EndpointFacts {
@@ -225,21 +225,26 @@ impl Probe {
         }
         // While its etcd member is a learner or removed, k3s leaves most requests unanswered. Stop waiting as soon
         // as either is detected, rather than run into each timeout.
-        let learner = match self.find_learner(facts).await {
-            Some(learner) => Some(learner),
-            None => tokio::select! {
-                answers = self.ask_endpoints(role, facts, at, ping.clone()) => return answers,
-                learner = self.await_learner(facts) => Some(learner),
-                () = self.await_removal(), if role == K3sRole::Server => None,
-            },
+        if let Some(learner) = self.find_learner(facts).await {
+            return self.probe_non_voter(NonVoter::Learner(learner), at, ping).await;
+        }
+        let non_voter = tokio::select! {
+            answers = self.ask_endpoints(role, facts, at, ping.clone()) => return answers,
+            learner = self.await_learner(facts) => NonVoter::Learner(learner),
+            () = self.await_removal(), if role == K3sRole::Server => NonVoter::Removed,
         };
-        let cause = match learner {
-            Some(_) => "this server's etcd member does not vote yet",
-            None => "this server's etcd member was removed",
+        self.probe_non_voter(non_voter, at, ping).await
+    }
+
+    /// Asks only for the CA. The other facts follow from the state of the etcd member.
+    async fn probe_non_voter(&self, non_voter: NonVoter, at: SocketAddr, ping: Known<()>) -> EndpointFacts {
+        let (cause, learner) = match non_voter {
+            NonVoter::Learner(learner) => ("this server's etcd member does not vote yet", Some(learner)),
+            NonVoter::Removed => ("this server's etcd member was removed", None),
         };
         EndpointFacts {
             ping,
-            ca: supervisor.cacerts_hash(&base).await,
+            ca: SupervisorApi::new(&self.http).cacerts_hash(&format!("https://{at}")).await,
             members: Known::unknown("the members of etcd", cause),
             etcd_healthy: Known::Yes(false),
             api_ready: Known::Yes(false),
@@ -310,10 +315,8 @@ impl Probe {
     /// The local etcd member, if it is a learner. Only a server whose unit is still starting can be one.
     async fn find_learner(&self, facts: &K3sFacts) -> Option<Learner> {
         let unit = facts.server_unit.yes().filter(|unit| unit.active != "active" && unit.is_up())?;
-        let member =
-            tokio::time::timeout(LEARNER_TIMEOUT, learner::find_own_learner_id(&self.http, &self.paths))
-                .await
-                .ok()??;
+        let request = learner::find_own_learner_id(&self.http, &self.paths);
+        let member = tokio::time::timeout(LEARNER_TIMEOUT, request).await.ok()??;
         let runtime_is_up =
             tokio::net::UnixStream::connect(self.paths.root.join(CONTAINERD_SOCKET)).await.is_ok();
         Some(Learner { member, runtime_is_up, has_crashed: unit.restarts > 0 })
@@ -329,7 +332,7 @@ impl Probe {
     async fn etcd_health(&self) -> Known<bool> {
         for at in loopbacks(self.ports.etcd_health) {
             let url = format!("http://{at}/health?exclude=NOSPACE&exclude=CORRUPT");
-            let request = HttpRequest::anonymous(&url, TIMEOUT, 4096);
+            let request = HttpRequest::anonymous(&url, TIMEOUT, /* most_bytes: */ 4096);
             return match self.http.get(&request).await {
                 // etcd answers 503 with the same body when it is not healthy.
                 Ok(answer) => match parse_health(&answer.body) {
@@ -356,7 +359,8 @@ impl Probe {
             return last.findings.clone();
         }
         let findings = self.init.tail(role.service(), TAIL_LINES).await.and_then(|tail| {
-            let mut findings = logtext::read_runs(&tail, unit.restarts > 0);
+            let has_restarted = unit.restarts > 0;
+            let mut findings = logtext::read_runs(&tail, has_restarted);
             if keeps_exiting {
                 logtext::add_crash_loop(&tail, &mut findings);
             }
@@ -397,8 +401,8 @@ fn choose_journal(server: &Known<UnitState>, agent: &Known<UnitState>, ready: bo
     let units = [(K3sRole::Server, server), (K3sRole::Agent, agent)];
     let known = || units.iter().filter_map(|(role, state)| Some((*role, state.yes()?)));
     if let Some((role, state)) = known().find(|(_, state)| state.is_up()) {
-        // While the gate runs, the journal still ends with an earlier run. That run matters only after an
-        // automatic restart.
+        // While the gate (the check before each start of k3s) runs, the journal still ends with an earlier run. That
+        // run matters only after an automatic restart.
         let is_outdated = state.is_at_gate() && state.restarts == 0;
         let is_worth_reading = (!ready || state.sub == "auto-restart") && !is_outdated;
         return if is_worth_reading { Known::Yes(role) } else { Known::Absent };
@@ -491,20 +495,20 @@ pub fn foreign(paths: &Paths) -> Known<Vec<ForeignConfigFile>> {
     if found.is_empty() { Known::Absent } else { Known::Yes(found) }
 }
 
-/// Reads only local files.
+/// The facts for the gate, the check before each start of k3s. It reads only local files.
 pub fn gate_facts(paths: &Paths, ledger: Known<GateLedger>) -> GateFacts {
     let config = config(paths);
     let mut disk = disk(paths);
     let mut token = token(&config);
-    if let Some(certificate) = ledger.yes().and_then(|ledger| ledger.ca_hash.as_ref()) {
+    if let Some(first_ca) = ledger.yes().and_then(|ledger| ledger.ca_hash.as_ref()) {
         // Map a rotated CA back to the cluster's first CA, which the ledger names. The bundle on a server's disk
         // is accepted if a known CA has signed it.
-        let mut permanent = Permanent::read(&paths.state_dir, certificate);
+        let mut known_cas = Permanent::read(&paths.state_dir, first_ca);
         if let Known::Yes(bundle) = ca_of_servers(paths) {
-            permanent.learn_rotated_ca(&bundle);
+            known_cas.learn_rotated_ca(&bundle);
         }
-        disk.ca = disk.ca.map(|ca| permanent.to_first_ca(ca));
-        token = token.map(|token| token.map_ca(|ca| permanent.to_first_ca(ca)));
+        disk.ca = disk.ca.map(|ca| known_cas.to_first_ca(ca));
+        token = token.map(|token| token.map_ca(|ca| known_cas.to_first_ca(ca)));
     }
     GateFacts {
         ledger,

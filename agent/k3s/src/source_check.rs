@@ -58,6 +58,7 @@ async fn read_release(source: &BinarySource, settings: &K3sSettings) -> Result<S
     let sum = wanted_sum(&download).await?;
 
     match &download.artefact {
+        // The URL contains the release's name.
         Location::Url(url) => {
             check_url_exists(url).await?;
             Ok(settings.version.clone())
@@ -88,10 +89,8 @@ async fn check_source(source: &BinarySource, settings: &K3sSettings, sum: &str) 
     ensure!(wanted_sum(&download).await?.as_str() == sum, "the checksum for {place} is that of another k3s");
     match place {
         Location::File(path) => {
-            ensure!(
-                sum_of_file(path).await?.as_deref() == Some(sum),
-                "{place} is missing, or is another k3s"
-            );
+            let is_same = sum_of_file(path).await?.as_deref() == Some(sum);
+            ensure!(is_same, "{place} is missing, or is another k3s");
         }
         Location::Url(url) => check_url_exists(url).await?,
     }
@@ -99,8 +98,8 @@ async fn check_source(source: &BinarySource, settings: &K3sSettings, sum: &str) 
 }
 
 async fn check_url_exists(url: &str) -> Result<()> {
-    let offset = 0;
-    Ok(transfer::get(url, offset).await.map(drop)?)
+    transfer::get(url, /* from: */ 0).await?;
+    Ok(())
 }
 
 #[cfg(test)]

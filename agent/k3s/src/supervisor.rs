@@ -70,13 +70,10 @@ impl<'a> SupervisorApi<'a> {
     /// Whether the server accepts this server password. Unknown while the server is starting or failing.
     pub async fn accepts_password(&self, base: &str, ca: &CaBundle, password: &Secret) -> Known<bool> {
         let url = format!("{base}/db/info");
-        let request = HttpRequest {
-            url: &url,
-            trust: &Trust::Only(ca.pinned_pem()),
-            credentials: Credentials::Password { user: "server", password },
-            timeout: TIMEOUT,
-            max_body_bytes: 1024 * 1024,
-        };
+        let trust = &Trust::Only(ca.pinned_pem());
+        let credentials = Credentials::Password { user: "server", password };
+        let request =
+            HttpRequest { url: &url, trust, credentials, timeout: TIMEOUT, max_body_bytes: 1024 * 1024 };
         match self.http.get(&request).await.map(|answer| answer.status) {
             Ok(200) => Known::Yes(true),
             Ok(401 | 403) => Known::Yes(false),

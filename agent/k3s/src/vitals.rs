@@ -4,7 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use muster_core::types::{Known, try_yes};
+use muster_core::types::{Known, brief, try_yes};
 use muster_kube::KubeReader;
 use muster_kube::objects::pod::Pod;
 use muster_kube::objects::{List, Object};
@@ -35,7 +35,6 @@ pub struct EtcdMetrics {
 impl EtcdMetrics {
     /// Parses the text format of Prometheus. Missing values stay unknown.
     pub fn parse(text: &str) -> Self {
-        const FSYNC_BUCKET: &str = "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"";
         const VERSION: &str = "etcd_cluster_version{cluster_version=\"3.";
         let mut metrics = Self::default();
         for line in text.lines().filter(|line| line.starts_with("etcd_")) {
@@ -51,10 +50,11 @@ impl EtcdMetrics {
                     metrics.cluster_version = name[VERSION.len()..].trim_end_matches("\"}").parse().ok();
                 }
                 _ => {
-                    let upper_bound =
-                        name.strip_prefix(FSYNC_BUCKET).and_then(|rest| rest.strip_suffix("\"}"));
-                    let upper_bound = upper_bound.and_then(|text| text.parse::<f64>().ok());
-                    metrics.fsync_buckets.extend(upper_bound.zip(number));
+                    if let Some(upper_bound) = parse_fsync_bucket_bound(name)
+                        && let Some(count) = number
+                    {
+                        metrics.fsync_buckets.push((upper_bound, count));
+                    }
                 }
             }
         }
@@ -87,6 +87,11 @@ impl EtcdMetrics {
     }
 }
 
+fn parse_fsync_bucket_bound(metric: &str) -> Option<f64> {
+    let label = metric.strip_prefix("etcd_disk_wal_fsync_duration_seconds_bucket{le=\"")?;
+    label.strip_suffix("\"}")?.parse().ok()
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EtcdState {
     /// The id of its leader; none while it has none.
@@ -110,17 +115,20 @@ impl EtcdState {
         // An error from etcd's gRPC gateway is JSON, too, but has no `header`.
         answer.get("header")?;
         let Answer { leader, errors } = serde_json::from_value(answer).ok()?;
+
+        let mut alarms: Vec<String> = Vec::new();
+        let mut corrupt_members = Vec::new();
         // An alarm reads `memberID:10501334649042878790 alarm:NOSPACE `.
-        let raised = || errors.iter().filter_map(|error| error.split_once("alarm:"));
-        let damaged = raised().filter(|(_, name)| name.trim() == "CORRUPT");
-        let damaged = damaged.filter_map(|(member, _)| member.trim().strip_prefix("memberID:")?.parse().ok());
-        let damaged = damaged.collect();
-        let mut alarms: Vec<String> = raised()
-            .map(|(_, name)| name.chars().take_while(char::is_ascii_alphanumeric).take(32).collect())
-            .collect();
+        for (member, alarm) in errors.iter().filter_map(|error| error.split_once("alarm:")) {
+            alarms.push(alarm.chars().take_while(char::is_ascii_alphanumeric).take(32).collect());
+            let id = member.trim().strip_prefix("memberID:").and_then(|id| id.parse::<u64>().ok());
+            if let ("CORRUPT", Some(id)) = (alarm.trim(), id) {
+                corrupt_members.push(id);
+            }
+        }
         alarms.sort();
         alarms.dedup();
-        Some(Self { leader: leader.parse().ok().filter(|id| *id != 0), alarms, corrupt_members: damaged })
+        Some(Self { leader: leader.parse().ok().filter(|id| *id != 0), alarms, corrupt_members })
     }
 }
 
@@ -146,19 +154,18 @@ pub fn parse_unready_workloads(kind: &str, body: &[u8]) -> Result<Vec<UnreadyWor
         active: u64,
     }
     let list: List<Object<IgnoredAny, Status>> = serde_json::from_slice(body)?;
-    let is_relevant = |name: &str| kind != "job" || name.starts_with("helm-install-");
-    let found =
-        list.items.into_iter().filter(|item| is_relevant(&item.metadata.name)).map(|item| UnreadyWorkload {
-            name: format!("{kind}/{}", item.metadata.name),
-            // Each kind has only one of these three fields, and the others are 0.
-            unready_pods: item
-                .status
-                .unavailable_replicas
-                .max(item.status.number_unavailable)
-                .max(item.status.active),
-            cause: None,
-        });
-    Ok(found.filter(|workload| workload.unready_pods > 0).collect())
+
+    let mut workloads = Vec::new();
+    for Object { metadata, status, .. } in list.items {
+        let is_relevant = kind != "job" || metadata.name.starts_with("helm-install-");
+        // Each kind has only one of these three fields, and the others are 0.
+        let unready_pods = status.unavailable_replicas.max(status.number_unavailable).max(status.active);
+        if is_relevant && unready_pods > 0 {
+            let name = format!("{kind}/{}", metadata.name);
+            workloads.push(UnreadyWorkload { name, unready_pods, cause: None });
+        }
+    }
+    Ok(workloads)
 }
 
 /// Fetches etcd's metrics, which k3s serves only on loopback.
@@ -180,12 +187,12 @@ pub async fn list_unready_system_workloads(api: &KubeReader<'_>) -> Known<Vec<Un
     for (group, kind) in [("apps", "deployment"), ("apps", "daemonset"), ("batch", "job")] {
         let path = format!("/apis/{group}/v1/namespaces/kube-system/{kind}s?limit=500");
         let answer = try_yes!(Known::of_result(path.clone(), api.get(&path, MAX_METRICS_BYTES).await));
-        match answer.status {
-            200 => workloads
-                .extend(try_yes!(Known::of_result(path, parse_unready_workloads(kind, &answer.body)))),
-            404 => {}
+        let unready = match answer.status {
+            200 => try_yes!(Known::of_result(path, parse_unready_workloads(kind, &answer.body))),
+            404 => continue,
             other => return Known::unknown(path, other.to_string()),
-        }
+        };
+        workloads.extend(unready);
     }
     if !workloads.is_empty()
         && let Ok(pods) =
@@ -207,9 +214,10 @@ fn find_cause(workload: &str, pods: &[u8]) -> Option<String> {
             pod.status.conditions.find("PodScheduled").map(|state| (&state.reason, &state.message));
         waiting.chain(unscheduled).find_map(|(reason, message)| {
             let reason = reason.as_deref()?;
-            Some(muster_core::types::brief(
-                &message.as_ref().map_or(reason.into(), |text| format!("{reason}: {text}")),
-            ))
+            Some(match message {
+                Some(message) => brief(&format!("{reason}: {message}")),
+                None => brief(reason),
+            })
         })
     })
 }

@@ -82,6 +82,7 @@ fn read_pod(pod: &Pod) -> Option<AddOnPod> {
 /// Whether a Node supports a `preStop` hook that sleeps, which Kubernetes refuses before 1.30.
 fn supports_sleep_hook(node: &Node) -> bool {
     let release = node.status.node_info.kubelet_version.as_deref().and_then(Release::parse);
+    // A Node whose release is unknown counts as recent.
     release.is_none() || release >= Release::parse("v1.30.0+k3s1")
 }
 
@@ -92,11 +93,13 @@ fn build_stop_delay() -> Value {
 /// Whether Muster, and not a user, has set the `preStop` sleep. Muster 0.5.0 appears as the field manager
 /// `unknown`.
 fn has_musters_stop_delay(deployment: &Deployment) -> bool {
+    let has_stop_delay =
+        deployment.first_container().is_some_and(|container| container.lifecycle == Some(build_stop_delay()));
     let writers = deployment.metadata.managed_fields.iter();
-    let mut authors = writers.filter(|writer| writer.fields.to_string().contains("f:lifecycle"));
+    let mut lifecycle_writers = writers.filter(|writer| writer.fields.to_string().contains("f:lifecycle"));
 
-    deployment.first_container().is_some_and(|container| container.lifecycle == Some(build_stop_delay()))
-        && authors.all(|writer| matches!(writer.manager.as_deref(), Some("muster" | "unknown")))
+    has_stop_delay
+        && lifecycle_writers.all(|writer| matches!(writer.manager.as_deref(), Some("muster" | "unknown")))
 }
 
 /// Whether a rollout is worth waiting for: it is unfinished, has an available pod, and has not been given up.
@@ -111,9 +114,9 @@ fn is_rolling_out(deployment: &Deployment) -> bool {
     is_unfinished && status.available_replicas > 0 && !has_failed
 }
 
-/// Scales CoreDNS up, marks it as scaled by Muster, and adds the `preStop` sleep. The patch fails if the Deployment
-/// has changed since it was read.
-fn build_coredns_patch(deployment: &Deployment) -> Value {
+/// Scales CoreDNS up, marks it as scaled by Muster, and adds the `preStop` sleep if the Nodes support it. The patch
+/// fails if the Deployment has changed since it was read.
+fn build_coredns_patch(deployment: &Deployment, supports_sleep_hook: bool) -> Value {
     let version = &deployment.metadata.resource_version;
     let mut patch = json!({
         "metadata": { "resourceVersion": version, "annotations": { MARK: "true" } },
@@ -121,8 +124,9 @@ fn build_coredns_patch(deployment: &Deployment) -> Value {
     });
 
     if let Some(container) = deployment.first_container().filter(|container| container.lifecycle.is_none()) {
+        let lifecycle = if supports_sleep_hook { build_stop_delay() } else { Value::Null };
         patch["spec"]["template"]["spec"]["containers"] =
-            json!([{ "name": container.name, "lifecycle": build_stop_delay() }]);
+            json!([{ "name": container.name, "lifecycle": lifecycle }]);
     }
     patch
 }
@@ -188,7 +192,7 @@ impl AddOnObjects {
         };
         let mut users_budgets =
             self.budgets.iter().filter(|other| other.metadata.name != budget_name(add_on));
-        let machines = nodes.items.iter().filter(|node| template.spec.scheduling.allows(node));
+        let eligible_nodes = nodes.items.iter().filter(|node| template.spec.scheduling.allows(node));
 
         Ok(AddOnSeen {
             add_on,
@@ -201,7 +205,7 @@ impl AddOnObjects {
             has_budget: self.find_budget(add_on).is_some(),
             has_users_budget: users_budgets.any(|budget| selects_pods(budget, template)),
             pods: pods.iter().filter_map(read_pod).collect(),
-            eligible_nodes: machines.map(|node| node.metadata.name.clone()).collect(),
+            eligible_nodes: eligible_nodes.map(|node| node.metadata.name.clone()).collect(),
             has_unread_nodes: nodes.metadata.next_page().is_some(),
         })
     }
@@ -234,7 +238,9 @@ impl KubeReader<'_> {
         if let Some(values) = &found.traefik_values {
             let is_deployed = found.traefik.is_some() && values.is_from_k3s();
             found.seen.has_stray_values = values.are_stray(is_deployed);
-            deployed.extend(is_deployed.then_some(AddOn::Traefik));
+            if is_deployed {
+                deployed.push(AddOn::Traefik);
+            }
         }
 
         found.budgets =
@@ -277,13 +283,8 @@ impl KubeApi<'_> {
                 self.put(WriteMode::Merge, KUBE_SYSTEM_PATH, &patch, WHAT).await
             }
             AddOnStep::AddSecondPod(AddOn::CoreDns) => {
-                let mut patch = build_coredns_patch(found.deployment_of(AddOn::CoreDns)?);
-                // Take the `preStop` sleep out again if a Node would refuse it.
-                if !found.supports_sleep_hook
-                    && let Some(delay) = patch.pointer_mut("/spec/template/spec/containers/0/lifecycle")
-                {
-                    *delay = Value::Null;
-                }
+                let deployment = found.deployment_of(AddOn::CoreDns)?;
+                let patch = build_coredns_patch(deployment, found.supports_sleep_hook);
                 self.put(WriteMode::StrategicMerge, &coredns, &patch, WHAT).await
             }
             AddOnStep::AddSecondPod(AddOn::Traefik) | AddOnStep::MoveValues => {
@@ -330,13 +331,8 @@ impl KubeApi<'_> {
             AddOnStep::Move { pod, .. } => {
                 let eviction =
                     json!({ "apiVersion": "policy/v1", "kind": "Eviction", "metadata": { "name": pod } });
-                self.put(
-                    WriteMode::Create,
-                    &format!("{KUBE_SYSTEM_PATH}/pods/{pod}/eviction"),
-                    &eviction,
-                    WHAT,
-                )
-                .await
+                let path = format!("{KUBE_SYSTEM_PATH}/pods/{pod}/eviction");
+                self.put(WriteMode::Create, &path, &eviction, WHAT).await
             }
         }
     }

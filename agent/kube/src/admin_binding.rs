@@ -46,10 +46,8 @@ impl KubeApi<'_> {
             "roleRef": { "apiGroup": RBAC, "kind": "ClusterRole", "name": ROLE },
             "subjects": [{ "apiGroup": RBAC, "kind": "Group", "name": group }],
         });
-        match self
-            .put(WriteMode::Create, BINDINGS, &binding, "the creation of the binding muster-admins")
-            .await
-        {
+        let what = "the creation of the binding muster-admins";
+        match self.put(WriteMode::Create, BINDINGS, &binding, what).await {
             Err(KubeError::Status { status: 409, .. }) => Ok(()),
             result => result,
         }

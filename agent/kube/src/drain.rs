@@ -40,37 +40,39 @@ pub struct Pod {
     refusal: Option<String>,
 }
 
-/// A text such as `ns/web and 2 more`, and the pod that it names. `None` without pods.
-fn name_first_and_count<'a>(mut pods: impl Iterator<Item = &'a Pod>) -> Option<(String, &'a Pod)> {
-    let first = pods.next()?;
-    let others = pods.count();
-    let more = if others > 0 { format!(" and {others} more") } else { String::new() };
-    Some((format!("{}/{}{more}", first.namespace, first.name), first))
+/// A text such as `ns/web and 2 more`. `None` without pods.
+fn name_pods(pods: &[&Pod]) -> Option<String> {
+    let (first, others) = pods.split_first()?;
+    let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+    Some(format!("{}/{}{more}", first.namespace, first.name))
 }
 
 /// A message about the pods that a drain was not allowed to evict; `None` if there are none.
 pub fn refused_evictions(remaining: &[Pod]) -> Option<String> {
-    let (pods, first) = name_first_and_count(remaining.iter().filter(|pod| pod.refusal.is_some()))?;
-    Some(format!("{REFUSES_TO_EVICT} the pod {pods} ({})", first.refusal.as_ref()?))
+    let refused: Vec<&Pod> = remaining.iter().filter(|pod| pod.refusal.is_some()).collect();
+    let names = name_pods(&refused)?;
+    let first_refusal = refused[0].refusal.as_ref()?;
+    Some(format!("{REFUSES_TO_EVICT} the pod {names} ({first_refusal})"))
 }
 
 /// A message about the evicted pods that are still within their grace period; `None` if there are none.
 pub fn stopping_pods(remaining: &[Pod], now_unix: i64) -> Option<String> {
     // UTC timestamps compare correctly as text.
     let stuck_before = clock::utc(now_unix - TEARDOWN_SECONDS);
-    let is_within_grace = |pod: &&Pod| pod.grace_ends_at.as_ref().is_none_or(|at| *at > stuck_before);
+    let is_within_grace = |pod: &Pod| pod.grace_ends_at.as_ref().is_none_or(|at| *at > stuck_before);
 
-    let (pods, _) =
-        name_first_and_count(remaining.iter().filter(|pod| pod.terminating).filter(is_within_grace))?;
-    Some(format!("the grace period of the pod {pods} is not over"))
+    let stopping = Vec::from_iter(remaining.iter().filter(|pod| pod.terminating && is_within_grace(pod)));
+    name_pods(&stopping).map(|names| format!("the grace period of the pod {names} is not over"))
 }
 
 /// Why the pods that a drain has left block the machine's reboot; `None` if they do not.
 pub fn find_reboot_blocker(remaining: &[Pod]) -> Option<String> {
     // A pod without a controller would be lost, because the kubelet marks all pods as ended at a shutdown.
-    let lost = name_first_and_count(remaining.iter().filter(|pod| !pod.controlled && !pod.terminating));
-    lost.map(|(pods, _)| format!("no controller would start the pod {pods} again"))
-        .or_else(|| refused_evictions(remaining))
+    let lost: Vec<&Pod> = remaining.iter().filter(|pod| !pod.controlled && !pod.terminating).collect();
+    match name_pods(&lost) {
+        Some(names) => Some(format!("no controller would start the pod {names} again")),
+        None => refused_evictions(remaining),
+    }
 }
 
 #[derive(PartialEq)]
@@ -120,7 +122,8 @@ impl Evictions for KubeApi<'_> {
 }
 
 impl KubeApi<'_> {
-    /// Drains a Node for a reboot. While a pod would block the reboot, nothing is cordoned or evicted.
+    /// Drains a Node for a reboot, and returns the pods that remain. If a pod would be lost (it has no controller), or
+    /// Kubernetes would refuse its eviction, nothing is cordoned or evicted.
     pub async fn drain_unless_lost(
         &self,
         node: &str,
@@ -131,8 +134,7 @@ impl KubeApi<'_> {
         if find_reboot_blocker(&pods).is_some() {
             return Ok(pods);
         }
-        let leaves_cluster = false;
-        self.drain(node, uid, leaves_cluster, &[], timeout).await
+        self.drain(node, uid, /* leaves_cluster: */ false, /* protected_claims: */ &[], timeout).await
     }
 
     /// Cordons a Node and evicts its pods, for at most `timeout`. Returns the pods that remain.

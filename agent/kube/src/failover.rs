@@ -116,7 +116,8 @@ fn build_slice_patch(slice: &EndpointSlice, marks: &Marks, unmarked_pod_uids: &[
     let mut endpoints = slice.endpoints.clone()?;
     for (_, index) in marks.endpoints.iter().filter(|(slice, _)| *slice == name) {
         let endpoint = endpoints.get_mut(*index)?;
-        if unmarked_pod_uids.iter().all(|uid| endpoint["targetRef"]["uid"] != *uid) {
+        let is_pod_unmarked = unmarked_pod_uids.iter().any(|uid| endpoint["targetRef"]["uid"] == *uid);
+        if !is_pod_unmarked {
             endpoint["conditions"]["ready"] = json!(false);
             endpoint["conditions"]["serving"] = json!(false);
         }
@@ -124,9 +125,8 @@ fn build_slice_patch(slice: &EndpointSlice, marks: &Marks, unmarked_pod_uids: &[
     if Some(&endpoints) == slice.endpoints.as_ref() {
         return None;
     }
-    Some(
-        json!({ "metadata": { "resourceVersion": slice.metadata.resource_version }, "endpoints": endpoints }),
-    )
+    let version = &slice.metadata.resource_version;
+    Some(json!({ "metadata": { "resourceVersion": version }, "endpoints": endpoints }))
 }
 
 impl KubeReader<'_> {
@@ -157,14 +157,10 @@ impl KubeReader<'_> {
                 continue;
             }
             let lease: Option<Object> = self.find_object(&format!("{LEASES}/{}", node.name)).await?;
-            let version = lease.map(|lease| lease.metadata.resource_version);
+            let lease_version = lease.map(|lease| lease.metadata.resource_version);
             let selector = url_encoded(&format!("spec.nodeName={}", node.name));
             found.pods.extend(self.read_items(&format!("/api/v1/pods?fieldSelector={selector}")).await?);
-            found.seen.machines.push(MachineSeen {
-                name: node.name,
-                address: *address,
-                lease_version: version,
-            });
+            found.seen.machines.push(MachineSeen { name: node.name, address: *address, lease_version });
         }
         if found.seen.machines.is_empty() {
             return Ok(found);
@@ -216,17 +212,29 @@ impl KubeApi<'_> {
     ) -> Result<(), KubeError> {
         let (api_slices, other_slices): (Vec<_>, Vec<_>) =
             found.slices.iter().partition(|slice| full_name(&slice.metadata) == API_SLICE);
-        let mut outcome = self.mark_slices(&api_slices, marks, &[]).await;
+        let mut outcome = self.mark_slices(&api_slices, marks, /* unmarked_pod_uids: */ &[]).await;
 
+        let pods =
+            Vec::from_iter(found.pods.iter().filter(|pod| marks.pods.contains(&full_name(&pod.metadata))));
         let mut unmarked_pod_uids = Vec::new();
+        for (pod, patched) in pods.iter().zip(self.mark_pods(&pods, cause).await) {
+            if patched.is_err() {
+                unmarked_pod_uids.push(pod.metadata.uid.as_str());
+            }
+            outcome = outcome.and(patched);
+        }
+
+        outcome.and(self.mark_slices(&other_slices, marks, &unmarked_pod_uids).await)
+    }
+
+    /// Returns one result for each pod, in the same order.
+    async fn mark_pods(&self, pods: &[&Pod], cause: &str) -> Vec<Result<(), KubeError>> {
         let condition = json!({
             "type": "Ready", "status": "False", "reason": "MachineUnreachable",
             "message": format!("Muster: {cause}."), "lastTransitionTime": clock::wall_text(),
         });
-        let pods =
-            Vec::from_iter(found.pods.iter().filter(|pod| marks.pods.contains(&full_name(&pod.metadata))));
         let mut patches = Vec::new();
-        for pod in &pods {
+        for pod in pods {
             let Namespaced { namespace, name, uid, resource_version, .. } = &pod.metadata;
             let patch = json!({
                 "metadata": { "uid": uid, "resourceVersion": resource_version },
@@ -235,13 +243,7 @@ impl KubeApi<'_> {
             let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/status");
             patches.push(self.patch_if_unchanged(WriteMode::StrategicMerge, path, patch));
         }
-        for (pod, patched) in pods.iter().zip(run_in_parallel(patches).await) {
-            if patched.is_err() {
-                unmarked_pod_uids.push(pod.metadata.uid.as_str());
-            }
-            outcome = outcome.and(patched);
-        }
-        outcome.and(self.mark_slices(&other_slices, marks, &unmarked_pod_uids).await)
+        run_in_parallel(patches).await
     }
 
     async fn mark_slices(

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use muster_core::k3s::lease::LeaseSeen;
 use muster_core::types::labels::{CORDONED, DESTROYED, ORDER, OUT_OF_SERVICE};
-use muster_core::types::{Known, try_yes, url_encoded};
+use muster_core::types::{Known, try_yes};
 use muster_sys::edge::http::WriteMode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::objects::node::{Node, Taint};
-use super::objects::pod::Pod;
+use super::objects::pod::{Pod, PodVolume};
 use super::objects::{List, Object, none_if_empty};
 use super::{KubeApi, KubeError, KubeReader, NodeInfo, refused};
 
@@ -72,9 +72,7 @@ impl KubeReader<'_> {
 
     /// Whether a pod on the Node uses shared storage. Some, such as NFS, does not show as an attached volume.
     async fn has_pod_with_volume(&self, node: &str) -> Result<bool, KubeError> {
-        let path = format!("/api/v1/pods?fieldSelector={}", url_encoded(&format!("spec.nodeName={node}")));
-        let pods: List<Pod> = self.read(&path, 16 * 1024 * 1024, &format!("the pods of node {node}")).await?;
-        Ok(pods.items.iter().any(uses_storage))
+        Ok(self.list_pods_on(node).await?.iter().any(uses_storage))
     }
 }
 
@@ -101,7 +99,7 @@ impl KubeApi<'_> {
         let mut transitions = 0;
         if let Some(seen) = previous {
             metadata["resourceVersion"] = json!(seen.version);
-            transitions = seen.transitions + u64::from(!seen.is_held_by(holder));
+            transitions = if seen.is_held_by(holder) { seen.transitions } else { seen.transitions + 1 };
         }
         let body = json!({
             "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata,
@@ -185,8 +183,9 @@ fn uses_storage(pod: &Pod) -> bool {
     const UNSHARED_KINDS: [&str; 7] =
         ["configMap", "secret", "projected", "downwardAPI", "emptyDir", "hostPath", "image"];
 
-    let volumes = &pod.spec.volumes;
-    volumes.iter().any(|volume| UNSHARED_KINDS.iter().all(|kind| !volume.other_fields.contains_key(*kind)))
+    let is_unshared =
+        |volume: &PodVolume| UNSHARED_KINDS.iter().any(|kind| volume.other_fields.contains_key(*kind));
+    !pod.spec.volumes.iter().all(is_unshared)
 }
 
 /// The patch that removes Muster's order and cordon. An operator's cordon stays.
@@ -200,9 +199,11 @@ fn build_uncordon_patch(node: &Node) -> Value {
 
 /// The patch for a Node whose machine is permanently gone, or is back.
 fn build_out_of_service_patch(node: &Node, gone: bool) -> Value {
-    let out_of_service = gone.then(|| Taint::new(OUT_OF_SERVICE, Some("nodeshutdown"), "NoExecute"));
-    let others = node.spec.taints.iter().filter(|taint| taint.key != OUT_OF_SERVICE);
-    let taints: Vec<&Taint> = others.chain(&out_of_service).collect();
+    let mut taints = node.spec.taints.clone();
+    taints.retain(|taint| taint.key != OUT_OF_SERVICE);
+    if gone {
+        taints.push(Taint::new(OUT_OF_SERVICE, Some("nodeshutdown"), "NoExecute"));
+    }
     json!({
         "metadata": {
             "resourceVersion": node.metadata.resource_version,

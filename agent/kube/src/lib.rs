@@ -49,6 +49,7 @@ const PAGE_BYTES: usize = 4 * 1024 * 1024;
 const PAGE_SIZE: usize = 50;
 /// Most pages that are read: 5,000 nodes, the size Kubernetes itself is tested to.
 const MAX_PAGES: usize = 100;
+const MAX_MESSAGE_CHARS: usize = 300;
 
 /// Annotation with the etcd member name of a server.
 pub const ETCD_NAME: &str = "etcd.k3s.cattle.io/node-name";
@@ -78,7 +79,8 @@ pub enum KubeError {
     Body { what: String, source: serde_json::Error },
 }
 
-/// The fields of a Node that Muster uses. Its labels and annotations may carry orders for the machine.
+/// The fields of a Node that Muster uses. Its labels and annotations may carry *orders*: instructions
+/// to the machine, such as to reboot or to become a server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "Node")]
 pub struct NodeInfo {
@@ -130,7 +132,7 @@ impl NodeInfo {
 impl From<Node> for NodeInfo {
     fn from(node: Node) -> Self {
         let condition = node.status.conditions.find("Ready");
-        let reported = condition.and_then(|condition| condition.reported.clone());
+        let reported_at = condition.and_then(|condition| condition.reported.clone());
         let ready = match condition {
             None => Known::Absent,
             Some(condition) => Known::Yes(match condition.status.as_str() {
@@ -139,10 +141,11 @@ impl From<Node> for NodeInfo {
                 _ => NodeReady::Unheard(condition.reason.as_deref().map(brief).unwrap_or_default().into()),
             }),
         };
-        let not_ready = condition.filter(|condition| condition.status == "False").map(|condition| {
-            let letters = condition.message.iter().flat_map(|message| message.chars());
-            letters.filter(|c| !c.is_control()).take(300).collect()
+        let not_ready_message = condition.filter(|condition| condition.status == "False").map(|condition| {
+            let message = condition.message.as_deref().unwrap_or_default();
+            message.chars().filter(|c| !c.is_control()).take(MAX_MESSAGE_CHARS).collect()
         });
+
         let annotations = node.metadata.annotations;
         let labels = node.metadata.labels;
         let internal = node.status.addresses.into_iter().filter(|address| address.kind == "InternalIP");
@@ -166,8 +169,8 @@ impl From<Node> for NodeInfo {
             is_being_deleted: node.metadata.deletion_timestamp.is_some(),
             kubelet_version: node.status.node_info.kubelet_version,
             boot_id: node.status.node_info.boot_id,
-            reported_at: reported,
-            not_ready_message: not_ready,
+            reported_at,
+            not_ready_message,
             pod_cidrs: node.spec.pod_networks,
             taints: node.spec.taints,
             has_attached_volumes: !node.status.volumes_attached.is_empty(),
@@ -296,11 +299,8 @@ impl KubeReader<'_> {
             let Some(continue_token) = continue_token else { return Ok(nodes) };
             path = format!("{first_page_path}&continue={continue_token}");
         }
-        Err(KubeError::Status {
-            what: what.to_owned(),
-            status: 200,
-            message: format!("more than {MAX_PAGES} pages"),
-        })
+        let message = format!("more than {MAX_PAGES} pages");
+        Err(KubeError::Status { what: what.to_owned(), status: 200, message })
     }
 }
 

@@ -17,6 +17,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::objects::pod::Pod;
+use super::objects::selector::Requirement;
 use super::objects::volume::{Volume, VolumeClaim};
 use super::objects::{List, Object};
 use super::{KubeApi, KubeError, KubeReader, NodeInfo};
@@ -36,12 +37,8 @@ const LONGHORN: &str = "driver.longhorn.io";
 
 /// The claims that would be lost with a machine, as recorded in an annotation of its Node.
 pub fn read_recorded_claims(node: &NodeInfo) -> Vec<String> {
-    node.annotations
-        .get(LOCAL_CLAIMS)
-        .into_iter()
-        .flat_map(|text| text.split_whitespace())
-        .map(brief)
-        .collect()
+    let Some(text) = node.annotations.get(LOCAL_CLAIMS) else { return Vec::new() };
+    text.split_whitespace().map(brief).collect()
 }
 
 impl KubeReader<'_> {
@@ -59,13 +56,8 @@ impl KubeReader<'_> {
         let nodes = self.nodes_as_written(ALL_NODES).await?;
 
         let in_use = volumes.items.iter().filter(|volume| !volume.status.is_released());
-        Ok(in_use
-            .filter_map(|volume| {
-                let claim = full_claim_name(volume)?;
-                let (machine, _has_node) = find_machine(volume, &nodes)?;
-                Some((claim, machine))
-            })
-            .collect())
+        let locate = |volume: &Volume| Some((full_claim_name(volume)?, find_machine(volume, &nodes)?.name));
+        Ok(in_use.filter_map(locate).collect())
     }
 
     /// The local claims of the whole cluster. Without any, this takes three small requests.
@@ -89,7 +81,7 @@ impl KubeReader<'_> {
         let mut claims: List<VolumeClaim> =
             self.read("/api/v1/persistentvolumeclaims", LIST_BYTES, "the claims").await?;
         for claim in &mut claims.items {
-            // Treat the claim as not deleted yet, so that the step that frees it is repeated.
+            // Treat a half-freed claim as not deleted yet, so that the step that frees it is repeated.
             if self.is_half_freed(claim, &volumes.items).await? {
                 claim.metadata.deletion_timestamp = None;
             }
@@ -127,7 +119,7 @@ impl KubeApi<'_> {
         let label = text.as_ref().map(|_| "true");
 
         let metadata = json!({ "labels": { LOCAL_CLAIMS: label }, "annotations": { LOCAL_CLAIMS: text } });
-        match self.merge_node(node, json!({ "metadata": metadata }), None).await {
+        match self.merge_node(node, json!({ "metadata": metadata }), /* uid: */ None).await {
             // The machine has left meanwhile.
             Err(KubeError::Status { status: 404, .. }) => Ok(()),
             outcome => outcome,
@@ -162,12 +154,10 @@ impl KubeApi<'_> {
         // Read raw JSON, because the new claim must also get the fields that Muster does not parse.
         let raw_claim: Option<Value> =
             self.find(&claim_path, OBJECT_BYTES, "the claim".into()).await.into_result()?;
-        let claim = raw_claim
-            .as_ref()
-            .map(VolumeClaim::deserialize)
-            .transpose()
-            .context("the claim cannot be read")?;
+        let claim = raw_claim.as_ref().map(VolumeClaim::deserialize).transpose();
+        let claim = claim.context("the claim cannot be read")?;
         match claim.zip(raw_claim) {
+            // The old claim still exists, so delete it.
             Some((claim, raw_claim)) if volume.is_bound_to(&claim) => {
                 // Save the new claim on the volume. Without `Retain`, a provisioner would delete the volume, and the
                 // saved claim with it, as soon as the old claim is gone.
@@ -217,10 +207,8 @@ impl Pin<'_> {
     /// Whether the label identifies one machine. Storage drivers have their own keys, such as
     /// `topology.topolvm.io/node`.
     fn names_machine(&self) -> bool {
-        matches!(
-            self.key.rsplit('/').next(),
-            Some("hostname" | "node" | "nodename" | "nodeid" | "metadata.name")
-        )
+        let last_segment = self.key.rsplit('/').next();
+        matches!(last_segment, Some("hostname" | "node" | "nodename" | "nodeid" | "metadata.name"))
     }
 
     fn selects(&self, node: &NodeInfo) -> bool {
@@ -232,28 +220,34 @@ impl Pin<'_> {
 
 /// The labels that may tie a volume to one machine. There are none if its node affinity has alternative terms.
 fn list_pins(volume: &Volume) -> impl Iterator<Item = Pin<'_>> {
-    let terms = volume.node_terms();
-    let only_term = if terms.len() == 1 { terms.first() } else { None };
-
-    let rules =
-        only_term.into_iter().flat_map(|term| term.match_expressions.iter().chain(&term.match_fields));
-    let pins = rules.filter_map(|rule| match rule.values.as_slice() {
+    let rules: Vec<&Requirement> = match volume.node_terms() {
+        [only_term] => only_term.match_expressions.iter().chain(&only_term.match_fields).collect(),
+        _ => Vec::new(),
+    };
+    let pins = rules.into_iter().filter_map(|rule| match rule.values.as_slice() {
         [value] if rule.operator == "In" => Some(Pin { key: &rule.key, value }),
         _ => None,
     });
+    // These labels name a place that has many machines.
     pins.filter(|pin| !["zone", "region", "location"].iter().any(|end| pin.key.ends_with(end)))
 }
 
-/// The name of the one machine that can use a volume, and whether it has a Node.
-fn find_machine(volume: &Volume, nodes: &[NodeInfo]) -> Option<(String, bool)> {
+struct Machine {
+    name: String,
+    has_node: bool,
+}
+
+/// The one machine that can use a volume. `None` if there is no such machine, or several.
+fn find_machine(volume: &Volume, nodes: &[NodeInfo]) -> Option<Machine> {
     let matching_pin = list_pins(volume).find(|pin| nodes.iter().any(|node| pin.selects(node)));
     let Some(pin) = matching_pin else {
-        return list_pins(volume).find(Pin::names_machine).map(|pin| (brief(pin.value), false));
+        let pin = list_pins(volume).find(Pin::names_machine)?;
+        return Some(Machine { name: brief(pin.value), has_node: false });
     };
 
-    let mut selected = nodes.iter().filter(|node| pin.selects(node));
-    let only = selected.next()?;
-    selected.next().is_none().then(|| (only.name.clone(), true))
+    let selected: Vec<&NodeInfo> = nodes.iter().filter(|node| pin.selects(node)).collect();
+    let [only] = selected[..] else { return None };
+    Some(Machine { name: only.name.clone(), has_node: true })
 }
 
 /// Whether the volume is Longhorn's, which keeps replicas on the nodes' own disks.
@@ -272,10 +266,13 @@ fn summarise(
     nodes: &[NodeInfo],
 ) -> ClaimList {
     let describe = |volume: &Volume| {
-        let (node, has_node) = find_machine(volume, nodes)?;
+        let Machine { name: node, has_node } = find_machine(volume, nodes)?;
+        let name = full_claim_name(volume)?;
+        let is_expendable = is_expendable(volume, claims, classes)?;
+
         let is_provisioned = volume.metadata.annotation(PROVISIONER).is_some();
         let current_node = nodes.iter().find(|candidate| candidate.name == node);
-        // A volume that a user has created is not tied to the Node's machine, because its disk may move.
+        // Only a provisioned volume is tied to the Node's machine. The disk of one that a user has created may move.
         let tied_node = if is_provisioned { current_node } else { None };
         // The machine instance that holds the data, if it has been recorded.
         let holder = volume.metadata.annotation(INSTANCE).map(Instance::from);
@@ -284,16 +281,17 @@ fn summarise(
             holder,
             directory: volume.directory().map(brief),
             creates_directory: volume.creates_directory(),
+            // `check_directories` sets this later.
             lacks_directory: false,
             is_node_down: current_node.is_some_and(is_down),
             instance_of_node: tied_node
                 .and_then(|node| Some(node.annotations.get(INSTANCE)?.as_str().into())),
             node_uid: tied_node.map(|node| node.uid.clone()),
-            name: full_claim_name(volume)?,
+            name,
             volume: volume.metadata.name.clone(),
             node,
             has_node,
-            is_expendable: is_expendable(volume, claims, classes)?,
+            is_expendable,
         })
     };
     let annotated_nodes = nodes.iter().filter(|node| node.annotations.contains_key(LOCAL_CLAIMS));
@@ -388,7 +386,9 @@ mod tests {
             ..NodeInfo::default()
         };
         let nodes = [node("node2", "web"), node("node3", "web"), node("node4", "db")];
-        let find = |key: &str, values: &[&str]| find_machine(&stored(volume(key, values)), &nodes);
+        let find = |key: &str, values: &[&str]| {
+            find_machine(&stored(volume(key, values)), &nodes).map(|found| (found.name, found.has_node))
+        };
         let on_node4 = Some(("node4".to_owned(), true));
 
         assert_eq!(find(HOSTNAME, &["node4"]), on_node4);
@@ -400,7 +400,7 @@ mod tests {
         assert_eq!(find("example.com/rack", &["an-empty-one"]), None);
         assert_eq!(find(HOSTNAME, &["node3", "node4"]), None);
         assert_eq!(find("topology.kubernetes.io/zone", &["eu-west-1a"]), None);
-        assert_eq!(find_machine(&stored(json!({})), &nodes), None);
+        assert!(find_machine(&stored(json!({})), &nodes).is_none());
     }
 
     #[test]

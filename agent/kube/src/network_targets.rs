@@ -194,6 +194,7 @@ impl KubeReader<'_> {
             let path = format!("/api/v1/namespaces/{namespace}/services/{name}");
             let Some(service) = self.find_object::<Value>(&path).await? else { continue };
             if service["status"]["loadBalancer"]["ingress"][0].is_null() {
+                // This target counts as a failure without a probe, so its address needs no port.
                 let no_port = 0;
                 let address = parse_address(service["spec"]["clusterIP"].as_str(), no_port);
                 return Ok(address.map(|at| (Target::PortlessService(format!("{namespace}/{name}")), at)));
@@ -202,6 +203,7 @@ impl KubeReader<'_> {
         Ok(None)
     }
 
+    /// The addresses that `node` probes: the API's Service, DNS, each peer's pod and ingress, and its own ingress.
     pub async fn find_network_targets(
         &self,
         controller: &Self,
@@ -210,19 +212,23 @@ impl KubeReader<'_> {
     ) -> Result<NetworkTargets, KubeError> {
         let own_pods = controller.list_system_pods(node).await?;
         let mut addresses = Vec::new();
-        addresses.extend(self.find_service_address(API_SERVICE, 443).await?.map(|at| (Target::Service, at)));
-        addresses.extend(self.find_dns_address(controller, &own_pods).await?.map(|at| (Target::Dns, at)));
+        let mut add_if_found = |target: Target, address: Option<SocketAddr>| {
+            if let Some(address) = address {
+                addresses.push((target, address));
+            }
+        };
 
+        add_if_found(Target::Service, self.find_service_address(API_SERVICE, 443).await?);
+        add_if_found(Target::Dns, self.find_dns_address(controller, &own_pods).await?);
         for peer in peers {
             let pods = controller.list_system_pods(peer).await?;
-            let address = list_steady_pods(&pods)
+            let pod_address = list_steady_pods(&pods)
                 .find_map(|pod| parse_address(pod.status.address.as_deref(), CLOSED_PORT));
-            addresses.extend(address.map(|at| (Target::Machine(peer.clone()), at)));
-            let ingress = self.find_ingress(controller, &pods).await?;
-            addresses.extend(ingress.map(|at| (Target::Ingress(peer.clone()), at)));
+            add_if_found(Target::Machine(peer.clone()), pod_address);
+            add_if_found(Target::Ingress(peer.clone()), self.find_ingress(controller, &pods).await?);
         }
+        add_if_found(Target::OwnIngress, self.find_ingress(controller, &own_pods).await?);
 
-        addresses.extend(self.find_ingress(controller, &own_pods).await?.map(|at| (Target::OwnIngress, at)));
         let sources = list_steady_pods(&own_pods)
             .map(|pod| SourcePod { name: pod.metadata.name.clone(), uid: pod.metadata.uid.clone() })
             .collect();

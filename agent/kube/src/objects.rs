@@ -44,6 +44,7 @@ impl ListMetadata {
     }
 }
 
+/// Any object of the API. A part whose type is `IgnoredAny` is skipped.
 #[derive(Deserialize)]
 pub struct Object<Spec = IgnoredAny, Status = IgnoredAny, Meta = Metadata> {
     pub metadata: Meta,
@@ -58,6 +59,7 @@ pub type Namespaced = Metadata<String>;
 /// As `Namespaced`, with `managedFields`. Those are large, so other objects skip them.
 pub type Managed = Metadata<String, Vec<FieldManager>>;
 
+/// An object's metadata. The type parameters make the namespace required, and choose whether to read `managedFields`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Metadata<Namespace = Option<String>, Managers = IgnoredAny> {

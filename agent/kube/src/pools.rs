@@ -61,7 +61,11 @@ impl Flags {
         let mut flags = Self { is_server, ..Self::default() };
         for text in list_values(arguments, "--node-label") {
             let assignment = if text.contains('=') { text.to_owned() } else { format!("{text}=") };
-            flags.labels.extend(labels::parse(&assignment).ok().filter(|(key, _)| !labels::is_reserved(key)));
+            if let Ok((key, value)) = labels::parse(&assignment)
+                && !labels::is_reserved(&key)
+            {
+                flags.labels.insert(key, value);
+            }
         }
         for text in list_values(arguments, "--node-taint").filter(|text| !labels::is_system_taint(text)) {
             flags.taints.extend(parse(text).map(|taint| taint.to_string()));
@@ -131,9 +135,10 @@ fn has_key_and_effect(taints: &[Taint], taint: &Taint) -> bool {
 /// Computes the changes that give a Node what its pools and flags ask for.
 pub struct NodeUpdate<'a> {
     node: &'a NodeInfo,
-    applied: Applied,
-    /// The wanted labels and taints, from the pool of the Node's role and from its named pool.
-    pool: Pool,
+    record: Applied,
+    /// The labels and taints from the pool of the Node's role and from its named pool.
+    wanted: Pool,
+    /// The flags that k3s has published, or else those in the record.
     flags: Option<Flags>,
     zone: Option<&'a str>,
     /// Whether the wanted state is not fully known: k3s's published flags do not match the Node's role yet, or the
@@ -143,60 +148,59 @@ pub struct NodeUpdate<'a> {
 
 impl<'a> NodeUpdate<'a> {
     pub fn new(node: &'a NodeInfo, pools: &Pools, zone: Option<&'a str>) -> Self {
-        let mut pool = pools.for_node(node.is_server(), pool_of(node));
-        let record = Applied::read(node);
-        let lacks_record = record.is_none();
+        let mut wanted = pools.for_node(node.is_server(), pool_of(node));
+        let stored_record = Applied::read(node);
+        let lacks_record = stored_record.is_none();
         // Muster 0.7.0 set labels without a record, so without one the pool's labels count as Muster's.
-        let mut applied =
-            record.unwrap_or_else(|| Applied { labels: pool.labels.clone(), ..Applied::default() });
+        let mut record =
+            stored_record.unwrap_or_else(|| Applied { labels: wanted.labels.clone(), ..Applied::default() });
 
-        // Keep the labels from a server's time as an agent, because the pods on the Node may select them.
-        let is_server = false;
-        for (key, value) in pools.for_node(is_server, pool_of(node)).labels {
-            if applied.labels.get(&key) == Some(&value) {
-                pool.labels.entry(key).or_insert(value);
+        // A promoted server keeps the labels that it got as an agent, because the pods on its Node may select them.
+        for (key, value) in pools.for_node(/* is_server */ false, pool_of(node)).labels {
+            if record.labels.get(&key) == Some(&value) {
+                wanted.labels.entry(key).or_insert(value);
             }
         }
 
         let published = read_arguments(node).as_deref().map(Flags::of);
         let flags_match_role = published.as_ref().is_some_and(|flags| flags.is_server == node.is_server());
-        let flags = published.or_else(|| applied.flags.clone());
-        if applied.flags.is_none()
+        let flags = published.or_else(|| record.flags.clone());
+        if record.flags.is_none()
             && let Some(flags) = &flags
         {
             // These are the first flags that Muster sees, and the kubelet applied them when it registered. Their
             // taints count as set by Muster only if the Node has no record yet. Otherwise a worker could add an
             // administrator's taint to its flags, and then drop it there, to make Muster remove it.
             if lacks_record {
-                applied.taints.extend(flags.taints.iter().cloned());
+                record.taints.extend(flags.taints.iter().cloned());
             }
-            applied.flags = Some(flags.clone());
+            record.flags = Some(flags.clone());
         }
 
         let is_pool_unknown = pool_of(node).is_some_and(|name| pools.find_named(name).is_none());
         let is_incomplete = !flags_match_role || is_pool_unknown;
-        Self { node, applied, pool, flags, zone, is_incomplete }
+        Self { node, record, wanted, flags, zone, is_incomplete }
     }
 
     /// Keeps everything that Muster has set. A server uses this while its own settings may not be the cluster's.
     pub fn without_removals(mut self) -> Self {
-        for (key, value) in &self.applied.labels {
+        for (key, value) in &self.record.labels {
             if self.node.labels.get(key) == Some(value) {
-                self.pool.labels.insert(key.clone(), value.clone());
+                self.wanted.labels.insert(key.clone(), value.clone());
             }
         }
 
-        let weakened = parse_all(&self.applied.weakened);
-        let mut kept_taints = self.applied.weakened.clone();
+        // A weakened taint is kept in its wanted form, so that it can still get its full effect later.
+        let mut kept_taints = self.record.weakened.clone();
+        let weakened = parse_all(&self.record.weakened);
         for taint in &self.node.taints {
-            if self.applied.taints.contains(&taint.to_string())
-                && weakened.iter().all(|other| other.key != taint.key)
-            {
+            let is_weakened = weakened.iter().any(|other| other.key == taint.key);
+            if self.record.taints.contains(&taint.to_string()) && !is_weakened {
                 kept_taints.push(taint.to_string());
             }
         }
-        kept_taints.append(&mut self.pool.taints);
-        self.pool.taints = kept_taints;
+        kept_taints.append(&mut self.wanted.taints);
+        self.wanted.taints = kept_taints;
         self
     }
 
@@ -207,10 +211,10 @@ impl<'a> NodeUpdate<'a> {
             return None;
         }
         let mut update = Self::new(node, pools, None);
-        update.applied.flags = Some(Flags::default());
+        update.record.flags = Some(Flags::default());
         for (_, list) in k3s.agent_config.iter().filter(|(key, _)| plain_key(key) == "node-taint") {
             let texts = items(list).filter_map(Value::as_str).flat_map(|text| text.split(','));
-            update.applied.taints.extend(texts.filter_map(parse).map(|taint| taint.to_string()));
+            update.record.taints.extend(texts.filter_map(parse).map(|taint| taint.to_string()));
         }
         Some(update)
     }
@@ -218,11 +222,11 @@ impl<'a> NodeUpdate<'a> {
     /// The taints that the Node should have. One from `node-taint` is added only once, because a network or
     /// storage plugin removes its own taint when it is ready.
     fn list_wanted_taints(&self) -> Vec<Taint> {
-        let mut texts = self.pool.taints.clone();
+        let mut texts = self.wanted.taints.clone();
         for text in self.flags.iter().flat_map(|flags| &flags.taints) {
-            let is_new = !self.applied.flags.iter().any(|flags| flags.taints.contains(text));
+            let is_new = self.record.flags.as_ref().is_none_or(|earlier| !earlier.taints.contains(text));
             let is_there = self.node.taints.iter().any(|taint| taint.to_string() == *text);
-            if is_new || is_there || self.applied.weakened.contains(text) {
+            if is_new || is_there || self.record.weakened.contains(text) {
                 texts.push(text.clone());
             }
         }
@@ -236,9 +240,9 @@ impl<'a> NodeUpdate<'a> {
     /// The taint with the effect that it gets now. While the Node is cordoned or down, its pods may be away only
     /// for a while, so a weakened taint stays weakened.
     fn choose_effect(&self, wanted: &Taint, tenants: &Tenants) -> Taint {
-        if tenants.may_have_absent_pods && self.applied.weakened.contains(&wanted.to_string()) {
+        if tenants.may_have_absent_pods && self.record.weakened.contains(&wanted.to_string()) {
             let is_weakened_form =
-                |taint: &&Taint| taint.key == wanted.key && self.applied.taints.contains(&taint.to_string());
+                |taint: &&Taint| taint.key == wanted.key && self.record.taints.contains(&taint.to_string());
             if let Some(present) = self.node.taints.iter().find(is_weakened_form) {
                 return present.clone();
             }
@@ -246,10 +250,11 @@ impl<'a> NodeUpdate<'a> {
         tenants.weaken(wanted)
     }
 
-    /// The Node's next taints. Those that others have set stay, even if a wanted one has the same key and effect.
-    fn plan_taints(&self, tenants: &Tenants, record: &mut Applied) -> Vec<Taint> {
+    /// Returns the Node's next taints, and notes Muster's own in `next_record`. Those that others have set stay, even
+    /// if a wanted one has the same key and effect.
+    fn plan_taints(&self, tenants: &Tenants, next_record: &mut Applied) -> Vec<Taint> {
         let mut taints = self.node.taints.clone();
-        taints.retain(|taint| !self.applied.taints.contains(&taint.to_string()) && !is_startup_taint(taint));
+        taints.retain(|taint| !self.record.taints.contains(&taint.to_string()) && !is_startup_taint(taint));
 
         for wanted in self.list_wanted_taints() {
             if has_key_and_effect(&taints, &wanted) {
@@ -258,50 +263,56 @@ impl<'a> NodeUpdate<'a> {
             let is_there = has_taint(&self.node.taints, &wanted);
             let taint = if is_there { wanted.clone() } else { self.choose_effect(&wanted, tenants) };
             if taint != wanted {
-                record.weakened.push(wanted.to_string());
+                next_record.weakened.push(wanted.to_string());
             }
             if !has_key_and_effect(&taints, &taint) {
-                record.taints.push(taint.to_string());
+                next_record.taints.push(taint.to_string());
                 taints.push(taint);
             }
         }
         taints
     }
 
-    /// The labels to set, and with `null` those to remove. A label that somebody has changed is no longer Muster's.
-    fn plan_labels(&self, record: &mut Applied) -> Map<String, Value> {
-        let present = &self.node.labels;
-        let mut changes = Map::new();
-
+    /// The changes for the labels that Muster has set and that no pool wants any more. Each gets its value from the
+    /// flags, or `null`, which removes it. A label that somebody has changed is no longer Muster's.
+    fn plan_obsolete_labels(&self) -> Map<String, Value> {
+        let mut own_labels = Vec::from_iter(&self.record.labels);
         // After a change of role, the labels from the old role's flags stay, because pods may still select them.
-        let has_same_role =
-            |earlier: &&Flags| self.flags.iter().all(|flags| flags.is_server == earlier.is_server);
-        let earlier_flag_labels =
-            self.applied.flags.iter().filter(has_same_role).flat_map(|flags| &flags.labels);
-        // A label that Muster set, and that no pool wants any more, gets its value from the flags, or is removed.
-        for (key, value) in self.applied.labels.iter().chain(earlier_flag_labels) {
-            if present.get(key) == Some(value) && !self.pool.labels.contains_key(key) {
-                let flag_value = self.flags.as_ref().and_then(|flags| flags.labels.get(key));
-                if flag_value != Some(value) {
-                    changes.insert(key.clone(), json!(flag_value));
-                }
-            }
+        if let Some(earlier) = &self.record.flags
+            && self.flags.as_ref().is_none_or(|flags| flags.is_server == earlier.is_server)
+        {
+            own_labels.extend(&earlier.labels);
         }
 
-        for (key, value) in &self.pool.labels {
+        let mut changes = Map::new();
+        for (key, value) in own_labels {
+            let flag_value = self.flags.as_ref().and_then(|flags| flags.labels.get(key));
+            let is_wanted = self.wanted.labels.contains_key(key) || flag_value == Some(value);
+            if self.node.labels.get(key) == Some(value) && !is_wanted {
+                changes.insert(key.clone(), json!(flag_value));
+            }
+        }
+        changes
+    }
+
+    /// Returns the changes of the Node's labels, and notes Muster's own labels in `next_record`.
+    fn plan_labels(&self, next_record: &mut Applied) -> Map<String, Value> {
+        let present = &self.node.labels;
+        let mut changes = self.plan_obsolete_labels();
+        for (key, value) in &self.wanted.labels {
             let is_there = present.get(key) == Some(value);
             if !is_there {
                 changes.insert(key.clone(), json!(value));
             }
             // A label that somebody else had already set does not become Muster's.
-            if !is_there || self.applied.labels.get(key) == Some(value) {
-                record.labels.insert(key.clone(), value.clone());
+            if !is_there || self.record.labels.get(key) == Some(value) {
+                next_record.labels.insert(key.clone(), value.clone());
             }
         }
 
         // The zone label is not recorded, or it would be removed whenever the machine is off and its zone unknown.
         if let Some(zone) = self.zone
-            && !self.pool.labels.contains_key(zones::LABEL)
+            && !self.wanted.labels.contains_key(zones::LABEL)
             && present.get(zones::LABEL).is_none_or(|label| label != zone)
         {
             changes.insert(zones::LABEL.to_owned(), json!(zone));
@@ -314,20 +325,20 @@ impl<'a> NodeUpdate<'a> {
         if self.is_incomplete && self.node.taints.iter().any(is_startup_taint) {
             return None;
         }
-        let mut record = Applied { flags: self.flags.clone(), ..Applied::default() };
-        let labels = self.plan_labels(&mut record);
-        let taints = self.plan_taints(tenants, &mut record);
+        let mut next_record = Applied { flags: self.flags.clone(), ..Applied::default() };
+        let labels = self.plan_labels(&mut next_record);
+        let taints = self.plan_taints(tenants, &mut next_record);
 
         let present = &self.node.taints;
         let has_same_taints =
             taints.len() == present.len() && taints.iter().all(|taint| has_taint(present, taint));
-        let has_same_record = Applied::read(self.node).as_ref() == Some(&record);
+        let has_same_record = Applied::read(self.node).as_ref() == Some(&next_record);
         if labels.is_empty() && has_same_taints && has_same_record {
             return None;
         }
 
         // Others write the list of taints too, so the patch names the version that was read.
-        let annotations = json!({ APPLIED: json!(record).to_string() });
+        let annotations = json!({ APPLIED: json!(next_record).to_string() });
         let mut patch = json!({ "metadata": { "resourceVersion": self.node.resource_version, "annotations": annotations } });
         if !labels.is_empty() {
             patch["metadata"]["labels"] = labels.into();

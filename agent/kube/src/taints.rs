@@ -16,6 +16,8 @@ const EFFECTS: [&str; 3] = [PREFER_NO_SCHEDULE, NO_SCHEDULE, "NoExecute"];
 /// Only the first 200 Nodes are read. A pod that none of them would accept counts as pinned to its own Node.
 const FIRST_NODES: &str = "/api/v1/nodes?limit=200";
 const LIST_BYTES: usize = 16 * 1024 * 1024;
+/// The `nodeName` of a pod that is not scheduled yet.
+const NO_NODE: &str = "";
 
 /// The pods that a new taint on a Node could harm.
 #[derive(Default)]
@@ -41,7 +43,7 @@ impl KubeReader<'_> {
 
         let mut tenants = Tenants::of(pods, &claims, &others.items);
         let this_node: Node = self.read_object(&format!("/api/v1/nodes/{}", node.name)).await?;
-        let unscheduled_pods = self.list_pods_on("").await?;
+        let unscheduled_pods = self.list_pods_on(NO_NODE).await?;
         tenants.add_waiting(unscheduled_pods, &this_node, &others.items);
         Ok(tenants)
     }
@@ -71,6 +73,7 @@ impl Tenants {
     }
 
     /// Adds the unscheduled pods that only `node` would accept. Such pods wait after a drain or a reboot.
+    /// Also sets `may_have_absent_pods`.
     fn add_waiting(&mut self, pods: Vec<Pod>, node: &Node, other_nodes: &[Node]) {
         self.may_have_absent_pods = !node.is_available();
         for pod in pods.into_iter().filter(|pod| pod.spec.node_name.is_none() && !pod.belongs_to_node()) {
@@ -101,9 +104,12 @@ impl Tenants {
 
 /// Parses `key=value:Effect` or `key:Effect`. `None` if the API would refuse the taint, or if it is Muster's own.
 pub(crate) fn parse(text: &str) -> Option<Taint> {
-    let (name, effect) = text.trim().rsplit_once(':').filter(|(_, effect)| EFFECTS.contains(effect))?;
+    let (name, effect) = text.trim().rsplit_once(':')?;
     let (key, value) = name.split_once('=').unwrap_or((name, ""));
-    labels::parse(&format!("{key}={value}")).ok()?;
+    // A taint's key and value follow the rules for labels.
+    if !EFFECTS.contains(&effect) || labels::parse(&format!("{key}={value}")).is_err() {
+        return None;
+    }
     Some(Taint::new(key, Some(value).filter(|value| !value.is_empty()), effect))
 }
 

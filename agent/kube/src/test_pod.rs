@@ -79,20 +79,23 @@ fn is_full(node: &Node, pods: &[Pod]) -> bool {
     limit.is_some_and(|limit: usize| other_pods.count() >= limit)
 }
 
+/// Whether the pod is unscheduled because the Node is full, or because an admission policy has changed the pod.
+/// Neither is a fault of the Node. A pod that is unschedulable only because of a taint does not excuse the Node.
+fn excuses_node(condition: &Condition) -> bool {
+    let message = condition.message.as_deref().unwrap_or_default();
+    match condition.reason.as_deref() {
+        Some("Unschedulable") => message.contains("Insufficient") || !message.contains("taint"),
+        Some("SchedulingGated") => true,
+        _ => false,
+    }
+}
+
 /// Judges a test pod that does not run. `warning` is its newest Warning event.
 fn judge_pod(pod: &Pod, warning: Option<String>) -> Progress {
     let PodStatus { reason, message, conditions, .. } = &pod.status;
     let message = message.as_deref().unwrap_or_default();
 
-    // Skip the test if the Node is full or an admission policy has changed the pod, because neither is a fault of the
-    // Node. A pod that is unschedulable only because of a taint is not excused.
-    let mentions =
-        |condition: &Condition, word| condition.message.as_ref().is_some_and(|text| text.contains(word));
-    let excuses_node = |condition: &&Condition| match condition.reason.as_deref() {
-        Some("Unschedulable") => !mentions(condition, "taint") || mentions(condition, "Insufficient"),
-        other => other == Some("SchedulingGated"),
-    };
-    if let Some(condition) = conditions.0.iter().find(excuses_node) {
+    if let Some(condition) = conditions.0.iter().find(|condition| excuses_node(condition)) {
         return Progress::Skipped(condition.message.clone().unwrap_or_default());
     }
     // The kubelet has rejected the pod for lack of a resource, as in `OutOfmemory`.
@@ -164,8 +167,9 @@ impl TestPod<'_> {
         }
 
         match self.api.read::<Pod>(&self.pod_path(), MAX_BYTES, "the test pod").await {
+            Ok(pod) => self.follow_pod(&node, &pod).await,
             Err(KubeError::Status { status: 404, .. }) => self.create(&node).await,
-            pod => self.follow_pod(&node, &pod?).await,
+            Err(error) => Err(error),
         }
     }
 
@@ -184,9 +188,9 @@ impl TestPod<'_> {
         if node.spec.pod_network.is_none() {
             let node_selector =
                 format!("involvedObject.name={},reason=CIDRNotAvailable", self.assignment.node);
-            let event = self.find_newest_event("default", &node_selector).await?;
-            warning =
-                event.map(|event| format!("its Node has no address range for pods ({event})")).or(warning);
+            if let Some(event) = self.find_newest_event("default", &node_selector).await? {
+                warning = Some(format!("its Node has no address range for pods ({event})"));
+            }
         }
 
         // The kubelet never retries a pod that it has rejected, so delete it, and let the next call create another.
@@ -199,7 +203,7 @@ impl TestPod<'_> {
     async fn find_newest_event(&self, namespace: &str, selector: &str) -> Result<Option<String>, KubeError> {
         let path = format!("/api/v1/namespaces/{namespace}/events?fieldSelector={}", url_encoded(selector));
         let events: List<Event> = self.api.read(&path, MAX_BYTES, "the list of Events").await?;
-
+        // A `BackOff` event reports only that the kubelet waits before a retry, and not why.
         let causes = events.items.iter().filter(|event| event.reason.as_deref() != Some("BackOff"));
         Ok(causes.max_by_key(|event| &event.last_timestamp).map(describe_event))
     }

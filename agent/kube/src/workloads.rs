@@ -41,22 +41,23 @@ pub struct Workloads {
 }
 
 pub async fn check(api: &KubeReader<'_>, role: K3sRole, node: &str) -> anyhow::Result<Workloads> {
-    let mut found = BTreeMap::new();
+    let mut running = BTreeMap::new();
     if role == K3sRole::Server {
         read::<IgnoredAny>(api, SECRETS_DECRYPTION_PROBE, "Secrets").await?;
         let path = format!("/apis/apps/v1/namespaces/{SYSTEM_NAMESPACE}/deployments");
-        found.extend(judge_deployments(read(api, &path, "Deployments").await?));
-        found.extend(read_helm_jobs(api).await.context("Jobs cannot be read through it")?);
+        let deployments = read(api, &path, "Deployments").await?;
+        running.extend(judge_deployments(deployments));
+        let jobs = read_helm_jobs(api).await.context("Jobs cannot be read through it")?;
+        running.extend(jobs);
     }
-    let path = format!(
-        "/api/v1/pods?resourceVersion=0&fieldSelector={}",
-        url_encoded(&format!("spec.nodeName={node}"))
-    );
+
+    let selector = url_encoded(&format!("spec.nodeName={node}"));
+    let path = format!("/api/v1/pods?resourceVersion=0&fieldSelector={selector}");
     let pods: List<Pod> = read(api, &path, "pods").await?;
     let grace_seconds = collect_grace_periods(&pods);
     let stuck_pod = find_stuck_pod(&pods, clock::wall_seconds());
-    found.extend(judge_daemon_sets(pods));
-    Ok(Workloads { running: found, grace_seconds, stuck_pod })
+    running.extend(judge_daemon_sets(pods));
+    Ok(Workloads { running, grace_seconds, stuck_pod })
 }
 
 async fn read_helm_jobs(api: &KubeReader<'_>) -> Result<BTreeMap<String, bool>, KubeError> {
@@ -120,8 +121,9 @@ fn judge_daemon_sets(pods: List<Pod>) -> BTreeMap<String, bool> {
         let is_system = metadata.namespace == SYSTEM_NAMESPACE
             || spec.priority_class_name.is_some_and(|name| name.starts_with("system-"));
         if is_system && let Some(owner) = metadata.find_owner("DaemonSet") {
-            let is_ready = status.conditions.is_ready();
-            *found.entry(format!("daemonset {}/{}", metadata.namespace, owner.name)).or_default() |= is_ready;
+            let name = format!("daemonset {}/{}", metadata.namespace, owner.name);
+            let has_ready_pod = found.entry(name).or_insert(false);
+            *has_ready_pod = *has_ready_pod || status.conditions.is_ready();
         }
     }
     found

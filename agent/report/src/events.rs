@@ -23,6 +23,54 @@ pub struct Event {
     pub unix: i64,
 }
 
+impl Event {
+    fn new(status: &Status, node: &str, reason: &'static str, message: &str) -> Self {
+        Self { node: node.to_owned(), reason, message: brief(message), unix: status.written_unix }
+    }
+
+    /// A long remedy is reported at every tick with a new count of seconds, so digits are ignored between Events that
+    /// are less than two minutes apart.
+    fn repeats(&self, other: &Self) -> bool {
+        if self.node != other.node || self.reason != other.reason {
+            return false;
+        }
+        let is_close = self.unix.abs_diff(other.unix) < 120;
+        let without_digits = |event: &Self| event.message.replace(|c: char| c.is_ascii_digit(), "");
+        self.message == other.message || (is_close && without_digits(self) == without_digits(other))
+    }
+}
+
+fn event_of_act(act: &Act, outcome: &Outcome, status: &Status) -> Option<Event> {
+    // These acts count as soon as they have begun, because they may go on in the background.
+    let may_take_long = matches!(act, Act::Heal { .. } | Act::Restore { .. });
+    let has_happened = *outcome == Outcome::Done || (may_take_long && *outcome == Outcome::Begun);
+    if !has_happened {
+        return None;
+    }
+
+    let own_name = status.node.name.as_str();
+    let (node, reason, message) = match act {
+        Act::Heal { remedy, why } => {
+            let (node, _) = remedy.subject();
+            let reason = reason(remedy)?;
+            (node, reason, format!("{}; {}", why.detail, why.next))
+        }
+        Act::Restore { backup, .. } => {
+            (own_name, "Restored", format!("the cluster is restored from backup {backup}"))
+        }
+        Act::RemoveNode { name, .. } => (&**name, "Replaced", format!("a new machine replaces {name}")),
+        Act::Repair { why, .. } => (own_name, "Repaired", format!("{}; {}", why.detail, why.next)),
+        Act::Feature(step) => {
+            let entry = step.declare().log?;
+            let event = entry.event?;
+            let peer = status.peers.iter().find(|peer| peer.name == entry.subject);
+            (peer.map_or(own_name, |peer| peer.name.as_str()), event.reason, event.message)
+        }
+        _ => return None,
+    };
+    Some(Event::new(status, node, reason, &message))
+}
+
 /// The Event's `reason` for a remedy (a healing step). Routine and preparatory steps get no Event.
 fn reason(remedy: &Remedy) -> Option<&'static str> {
     Some(match remedy {
@@ -59,64 +107,36 @@ struct QueuedEvent {
 impl EventQueue {
     /// Queues the Events of a tick.
     pub fn queue_events_of_tick(&mut self, now: Instant, report: &Report, status: &Status) {
-        let own_name = &*status.node.name;
-        // The node, reason and message of each Event.
-        let mut found: Vec<(&str, &'static str, String)> = Vec::new();
         for (act, outcome) in &report.outcomes {
-            let is_done = *outcome == Outcome::Done;
-            found.extend(match act {
-                // `Begun` counts too, because a remedy that starts with a drain goes on in the background.
-                Act::Heal { remedy, why } if is_done || *outcome == Outcome::Begun => reason(remedy)
-                    .map(|reason| (remedy.subject().0, reason, format!("{}; {}", why.detail, why.next))),
-                Act::Restore { backup, .. } if is_done || *outcome == Outcome::Begun => {
-                    Some((own_name, "Restored", format!("the cluster is restored from backup {backup}")))
-                }
-                _ if !is_done => None,
-                Act::RemoveNode { name, .. } => {
-                    Some((&**name, "Replaced", format!("a new machine replaces {name}")))
-                }
-                Act::Repair { why, .. } => {
-                    Some((own_name, "Repaired", format!("{}; {}", why.detail, why.next)))
-                }
-                Act::Feature(step) => step.declare().log.and_then(|entry| {
-                    let peer = status.peers.iter().find(|peer| peer.name == entry.subject);
-                    let event = entry.event?;
-                    Some((peer.map_or(own_name, |peer| &peer.name), event.reason, event.message))
-                }),
-                _ => None,
-            });
+            if let Some(event) = event_of_act(act, outcome, status) {
+                self.push(now, event);
+            }
         }
         if let Some(recovery) = report.plan.commit.as_ref().and_then(|record| record.recovery.as_ref())
             && report.plan.why.iter().any(|why| why.rule == Rule::Recovered)
         {
-            found.push(match &recovery.restores {
-                Some(backup) => (own_name, "Restored", format!("the cluster went back to backup {backup}")),
-                None => (
-                    own_name,
-                    "Recovered",
-                    format!("the cluster was recovered from this server: {}", recovery.reason),
-                ),
-            });
+            let (reason, message) = match &recovery.restores {
+                Some(backup) => ("Restored", format!("the cluster went back to backup {backup}")),
+                None => {
+                    ("Recovered", format!("the cluster was recovered from this server: {}", recovery.reason))
+                }
+            };
+            self.push(now, Event::new(status, &status.node.name, reason, &message));
         }
-        found.extend(
-            self.detect_upgrades(status).into_iter().map(|(reason, message)| (own_name, reason, message)),
-        );
-        for (node, reason, message) in found {
-            self.push(
-                now,
-                Event { node: node.to_owned(), reason, message: brief(&message), unix: status.written_unix },
-            );
+        for (reason, message) in self.note_upgrades(status) {
+            self.push(now, Event::new(status, &status.node.name, reason, &message));
         }
     }
 
-    /// The reason and message for each upgrade that has ended since the last tick.
-    fn detect_upgrades(&mut self, status: &Status) -> Vec<(&'static str, String)> {
+    /// Remembers the versions, and returns the reason and message for each upgrade that has ended since the last tick.
+    fn note_upgrades(&mut self, status: &Status) -> Vec<(&'static str, String)> {
         let mut found = Vec::new();
         let release = &status.k3s.version;
-        if status.phase == Phase::Serving
-            && self.last_serving_release.replace(release.clone()).is_some_and(|before| before != *release)
-        {
-            found.push(("K3sUpgraded", format!("upgraded to k3s {release}")));
+        if status.phase == Phase::Serving {
+            if self.last_serving_release.as_ref().is_some_and(|before| before != release) {
+                found.push(("K3sUpgraded", format!("upgraded to k3s {release}")));
+            }
+            self.last_serving_release = Some(release.clone());
         }
         let progress = status.wanted.muster.as_ref();
         let was_on_trial = self.last_muster_upgrade_stage == Some(MusterStage::Trial);
@@ -132,18 +152,8 @@ impl EventQueue {
 
     fn push(&mut self, now: Instant, event: Event) {
         self.recent.retain(|queued| now - queued.queued_at < HOUR);
-        // A long remedy is reported at every tick with a new count of seconds, so digits are ignored between
-        // Events that are less than two minutes apart.
-        let without_digits = |event: &Event| event.message.replace(|c: char| c.is_ascii_digit(), "");
-        let is_same = |other: &Event| {
-            if other.node != event.node || other.reason != event.reason {
-                return false;
-            }
-            let is_recent = event.unix.abs_diff(other.unix) < 120;
-            other.message == event.message || is_recent && without_digits(other) == without_digits(&event)
-        };
-        if self.recent.len() < MAX_EVENTS_PER_HOUR && !self.recent.iter().any(|queued| is_same(&queued.event))
-        {
+        let is_repeat = self.recent.iter().any(|queued| event.repeats(&queued.event));
+        if !is_repeat && self.recent.len() < MAX_EVENTS_PER_HOUR {
             self.recent.push_back(QueuedEvent { event, queued_at: now, is_delivered: false });
         }
     }
@@ -197,12 +207,12 @@ mod tests {
     #[test]
     fn an_upgrade_is_an_event_when_the_new_release_serves() {
         let (mut queue, mut status) = (EventQueue::default(), cluster());
-        assert_eq!(queue.detect_upgrades(&status), []);
+        assert_eq!(queue.note_upgrades(&status), []);
         (status.phase, status.k3s.version) = (Phase::Degraded, "v1.37.3+k3s1".to_owned());
-        assert_eq!(queue.detect_upgrades(&status), []);
+        assert_eq!(queue.note_upgrades(&status), []);
         status.phase = Phase::Serving;
         assert_eq!(
-            queue.detect_upgrades(&status),
+            queue.note_upgrades(&status),
             [("K3sUpgraded", "upgraded to k3s v1.37.3+k3s1".to_owned())]
         );
     }

@@ -50,12 +50,13 @@ struct Machine {
     /// Whether it was seen joining. Otherwise it may be an old member that this machine has only just heard of.
     was_seen_joining: bool,
     is_silence_noted: bool,
+    /// Whether it is a lost server whose place another has taken.
     replaced: bool,
     k3s_version: Option<String>,
     muster_version: Option<String>,
 }
 
-/// The event's stable name, such as `joined`, and the text that follows the machine's name in the log.
+/// The event's rule (its stable name), such as `joined`, and the text that follows the machine's name in the log.
 type Change = (&'static str, String);
 
 impl Machine {
@@ -75,16 +76,7 @@ impl Machine {
         } else if peer.phase == Phase::Joining {
             self.was_seen_joining = true;
         } else if peer.phase == Phase::Serving && peer.runs_k3s() {
-            let role = if peer.role == Role::Server { "a server" } else { "an agent" };
-            events.extend(match self.role {
-                None if self.was_seen_joining => Some(("joined", format!("joined as {role}"))),
-                Some(before) if before != peer.role && !self.is_silence_noted => {
-                    Some(("role-changed", format!("became {role}")))
-                }
-                _ if self.is_silence_noted => Some(("back", format!("came back as {role}"))),
-                Some(_) if self.was_seen_joining => Some(("rejoined", format!("rejoined as {role}"))),
-                _ => None,
-            });
+            events.extend(self.describe_new_service(peer.role));
             for (program, old, new) in [
                 ("k3s", &self.k3s_version, &peer.k3s_version),
                 ("Muster", &self.muster_version, &peer.version),
@@ -100,6 +92,26 @@ impl Machine {
             *self = Self { role: Some(peer.role), k3s_version, muster_version, ..Self::default() };
         }
         events
+    }
+
+    /// How the machine has come to serve in this role. `None` if it did so before, or has only just been heard of.
+    fn describe_new_service(&self, role: Role) -> Option<Change> {
+        let role_text = if role == Role::Server { "a server" } else { "an agent" };
+        if self.role.is_none() && self.was_seen_joining {
+            Some(("joined", format!("joined as {role_text}")))
+        } else if self.is_silence_noted {
+            Some(("back", format!("came back as {role_text}")))
+        } else if self.role.is_some_and(|before| before != role) {
+            Some(("role-changed", format!("became {role_text}")))
+        } else if self.was_seen_joining {
+            Some(("rejoined", format!("rejoined as {role_text}")))
+        } else {
+            None
+        }
+    }
+
+    fn awaits_successor(&self) -> bool {
+        self.role == Some(Role::Server) && !self.replaced
     }
 
     /// Reports a lasting silence, once.
@@ -136,10 +148,10 @@ fn has_lasting_silence(peer: &StatusPeer, status: &Status) -> bool {
 pub struct History {
     machines: BTreeMap<String, Machine>,
     voters: BTreeSet<String>,
-    /// The number of the pause that is in force. `None` before the first status.
-    pause: Option<Option<u64>>,
-    /// The last change of the settings. `None` before the first status.
-    revision: Option<Option<StatusRevision>>,
+    has_seen_status: bool,
+    /// The number of the pause that is in force.
+    pause: Option<u64>,
+    revision: Option<StatusRevision>,
     /// The number of the last recovery. `None` until this machine is a member.
     recovery_number: Option<u64>,
     /// The machine that has begun to restore a lost cluster.
@@ -172,132 +184,127 @@ impl History {
         Self { machines, ..Self::default() }
     }
 
-    /// The events since the last status.
+    /// Returns the events since the last status. Each `note_` method updates what is remembered for its kind of event.
     pub fn observe(&mut self, now: Instant, status: &Status) -> Vec<Decision> {
-        let mut events = self.find_cluster_events(status);
-        // Machines with the same change share a line. The key begins with `is_agent`, so servers come first.
-        let mut changes: BTreeMap<(bool, Change), Vec<&str>> = BTreeMap::new();
         let own = status.own_as_peer();
+        let mut events = self.note_pause_and_revision(status);
+        events.extend(self.note_recoveries(status, &own));
+        events.extend(self.note_quorum(status));
+        events.extend(self.note_removed_voters(status));
+
         let machines: Vec<&StatusPeer> =
             by_name(status).into_values().filter(|machine| machine.name != own.name).chain([&own]).collect();
+        // Machines with the same change share a line.
+        let mut server_changes: BTreeMap<Change, Vec<&str>> = BTreeMap::new();
+        let mut agent_changes: BTreeMap<Change, Vec<&str>> = BTreeMap::new();
         for machine in &machines {
-            if !self.machines.contains_key(&machine.name) {
-                self.machines.insert(machine.name.clone(), Machine::default());
-            }
-            let Some(known) = self.machines.get_mut(&machine.name) else { continue };
+            let changes = if machine.role == Role::Server { &mut server_changes } else { &mut agent_changes };
+            let known = self.machines.entry(machine.name.clone()).or_default();
             for change in known.update(machine, status) {
-                changes.entry((machine.role != Role::Server, change)).or_default().push(&machine.name);
+                changes.entry(change).or_default().push(&machine.name);
             }
         }
-        let mut agent_events = Vec::new();
-        for ((is_agent, (rule, phrase)), names) in changes {
-            let who = listed(&names);
-            let adds_server = !is_agent && matches!(rule, "joined" | "role-changed");
-            let phrase = match names.len() {
-                1 => phrase,
-                _ => phrase.replace("a server", "servers").replace("an agent", "agents"),
-            };
-            let replaced =
-                if adds_server { self.mark_replaced(names.len(), &machines, status) } else { Vec::new() };
-            let text = match status.wanted.spares {
-                _ if replaced.is_empty() => format!("{who} {phrase}"),
-                0 => format!("{who} replaced {} as a server; no spare is left", replaced.join(", ")),
-                spares => format!(
-                    "{who} replaced {} as a server; {} left",
-                    replaced.join(", "),
-                    counted(spares, "spare")
-                ),
-            };
-            let target = if is_agent { &mut agent_events } else { &mut events };
-            target.push(Decision::new(Kind::Cluster, who, rule, text));
+
+        for ((rule, phrase), names) in server_changes {
+            let new_servers = if matches!(rule, "joined" | "role-changed") { names.len() } else { 0 };
+            let replaced = self.mark_replaced(new_servers, &machines, status);
+            let mut event = machines_event(&names, rule, phrase);
+            if !replaced.is_empty() {
+                event.detail = describe_replacement(&names, &replaced, status.wanted.spares);
+            }
+            events.push(event);
         }
-        let is_server = |machine: &Machine| machine.role == Some(Role::Server);
-        let servers =
-            machines.iter().filter(|peer| peer.live && self.machines.get(&peer.name).is_some_and(is_server));
-        if servers.count() >= status.wanted.servers {
-            // No server is missing, so a server that joins later must not count as a lost server's successor.
-            self.mark_replaced(usize::MAX, &machines, status);
+        self.forget_departed(&machines, status);
+
+        events.retain(|_| self.take_log_slot(now, EVENT_BURST));
+        for ((rule, phrase), names) in agent_changes {
+            if self.take_log_slot(now, AGENT_EVENT_BURST) {
+                events.push(machines_event(&names, rule, phrase));
+            }
         }
-        // Forget the machines that the status no longer lists, except for servers that await a successor.
-        if self.machines.len() > machines.len() {
-            let listed: BTreeSet<&str> = machines.iter().map(|machine| &*machine.name).collect();
-            let awaits_successor = |machine: &Machine| is_server(machine) && !machine.replaced;
-            self.machines.retain(|name, machine| listed.contains(&**name) || awaits_successor(machine));
-        }
-        events.retain(|_| self.passes_rate_limit(now, EVENT_BURST));
-        events.extend(agent_events.into_iter().filter(|_| self.passes_rate_limit(now, AGENT_EVENT_BURST)));
         events
     }
 
-    fn find_cluster_events(&mut self, status: &Status) -> Vec<Decision> {
+    fn note_pause_and_revision(&mut self, status: &Status) -> Vec<Decision> {
         let mut events = Vec::new();
-        let mut note = |subject: &str, rule: &str, text: String| {
-            events.push(Decision::new(Kind::Cluster, subject, rule, text))
-        };
         let pause = status.paused().map(|pause| pause.number);
-        if self.pause.replace(pause).is_some_and(|before| before != pause) {
-            match status.paused() {
-                Some(pause) => note("cluster", "pause-began", pause.origin()),
-                None => note("cluster", "pause-ended", "the pause ended".to_owned()),
-            }
+        if self.has_seen_status && pause != self.pause {
+            events.push(match status.paused() {
+                Some(pause) => cluster_event("pause-began", pause.origin()),
+                None => cluster_event("pause-ended", "the pause ended".to_owned()),
+            });
         }
-        if self.revision.replace(status.revision.clone()).is_some_and(|before| before != status.revision)
+        if self.has_seen_status
+            && status.revision != self.revision
             && let Some(revision) = &status.revision
         {
             let goes_back = revision.undone || revision.restores.is_some();
-            note(
-                "cluster",
-                if goes_back { "revision-undone" } else { "revision-began" },
-                describe_revision(revision),
-            );
+            let rule = if goes_back { "revision-undone" } else { "revision-began" };
+            events.push(cluster_event(rule, describe_revision(revision)));
         }
-        let own = status.own_as_peer();
+
+        self.has_seen_status = true;
+        self.pause = pause;
+        self.revision.clone_from(&status.revision);
+        events
+    }
+
+    fn note_recoveries(&mut self, status: &Status, own: &StatusPeer) -> Vec<Decision> {
+        let mut events = Vec::new();
         let is_restoring = |peer: &&StatusPeer| peer.live && peer.why == Rule::RestoringBackup;
-        if let Some(restorer) = status.peers.iter().chain([&own]).find(is_restoring)
+        if let Some(restorer) = status.peers.iter().chain([own]).find(is_restoring)
             && self.restorer.as_ref() != Some(&restorer.name)
         {
             self.restorer = Some(restorer.name.clone());
-            note(
-                "cluster",
-                "recovered",
-                format!("{} began to restore the lost cluster from a backup", restorer.name),
-            );
+            let text = format!("{} began to restore the lost cluster from a backup", restorer.name);
+            events.push(cluster_event("recovered", text));
         }
+
         // A recovery is logged only if its number rises while this machine is a member. Otherwise a machine that
         // joins later would log an old recovery as new.
-        let recovery_number = own.runs_k3s().then(|| recovery::recovery_number(status.recovery.as_deref()));
         if let Some(recovery) = &status.recovery
             && self.recovery_number.is_some_and(|known| known < recovery.number)
         {
-            note("cluster", "recovered", describe_recovery(recovery));
+            events.push(cluster_event("recovered", describe_recovery(recovery)));
             self.recovery_number = Some(recovery.number);
         }
-        self.recovery_number = recovery_number.or(self.recovery_number);
+        if own.runs_k3s() {
+            self.recovery_number = Some(recovery::recovery_number(status.recovery.as_deref()));
+        }
+        events
+    }
+
+    fn note_quorum(&mut self, status: &Status) -> Option<Decision> {
         if !self.lacks_quorum && status.why.iter().any(|why| why.rule == Rule::QuorumLost) {
             self.lacks_quorum = true;
-            note("cluster", "quorum-lost", format!("{} lost the quorum", status.node.name));
+            Some(cluster_event("quorum-lost", format!("{} lost the quorum", status.node.name)))
         } else if self.lacks_quorum && status.phase == Phase::Serving {
             self.lacks_quorum = false;
-            note("cluster", "quorum-back", format!("{} regained the quorum", status.node.name));
+            Some(cluster_event("quorum-back", format!("{} regained the quorum", status.node.name)))
+        } else {
+            None
         }
-        if !status.k3s.voters.keys().eq(&self.voters) {
-            let before = std::mem::replace(&mut self.voters, status.k3s.voters.keys().cloned().collect());
-            // An empty list means that this machine is no longer a server, and not that all voters were removed.
-            if self.voters.is_empty() {
-                return events;
-            }
-            for name in before.difference(&self.voters) {
-                let is_accounted_for =
-                    |peer: &StatusPeer| peer.live || peer.has_left() || peer.why == Rule::Leaving;
-                let is_silent = *name != status.node.name
-                    && !status.peers.iter().any(|peer| peer.name == *name && is_accounted_for(peer));
-                let cause = if is_silent { " did not answer, and" } else { "" };
-                note(name, "server-removed", format!("{name}{cause} was removed from the servers"));
-                if is_silent {
-                    // It may have been off since before Muster started.
-                    let machine = self.machines.entry(name.clone()).or_default();
-                    (machine.role, machine.is_silence_noted) = (Some(Role::Server), true);
-                }
+    }
+
+    fn note_removed_voters(&mut self, status: &Status) -> Vec<Decision> {
+        let before = std::mem::replace(&mut self.voters, status.k3s.voters.keys().cloned().collect());
+        // An empty list means that this machine is no longer a server, and not that all voters were removed.
+        if self.voters.is_empty() {
+            return Vec::new();
+        }
+
+        let mut events = Vec::new();
+        let is_accounted_for = |peer: &StatusPeer| peer.live || peer.has_left() || peer.why == Rule::Leaving;
+        for name in before.difference(&self.voters) {
+            let is_silent = *name != status.node.name
+                && !status.peers.iter().any(|peer| peer.name == *name && is_accounted_for(peer));
+            let cause = if is_silent { " did not answer, and" } else { "" };
+            let text = format!("{name}{cause} was removed from the servers");
+            events.push(Decision::new(Kind::Cluster, name, "server-removed", text));
+            if is_silent {
+                // Remember it as a lost server. It is not known as one if it was off before Muster started.
+                let machine = self.machines.entry(name.clone()).or_default();
+                (machine.role, machine.is_silence_noted) = (Some(Role::Server), true);
             }
         }
         events
@@ -305,27 +312,59 @@ impl History {
 
     /// Marks up to `limit` lost servers as replaced, and returns their names.
     fn mark_replaced(&mut self, limit: usize, machines: &[&StatusPeer], status: &Status) -> Vec<String> {
-        let is_gone = |name: &String| {
-            !status.k3s.voters.contains_key(name)
-                && !machines.iter().any(|peer| peer.live && peer.name == *name)
-        };
-        let servers =
-            self.machines.iter_mut().filter(|(_, old)| old.role == Some(Role::Server) && !old.replaced);
-        let gone = servers.filter(|(name, _)| is_gone(name)).take(limit);
-        gone.map(|(name, machine)| {
-            machine.replaced = true;
-            name.clone()
-        })
-        .collect()
+        let is_live = |name: &String| machines.iter().any(|peer| peer.live && peer.name == *name);
+        let mut names = Vec::new();
+        for (name, machine) in &mut self.machines {
+            let is_lost =
+                machine.awaits_successor() && !status.k3s.voters.contains_key(name) && !is_live(name);
+            if is_lost && names.len() < limit {
+                machine.replaced = true;
+                names.push(name.clone());
+            }
+        }
+        names
     }
 
-    fn passes_rate_limit(&mut self, now: Instant, burst: u32) -> bool {
+    /// Forgets the machines that the status no longer lists, except for servers that await a successor.
+    fn forget_departed(&mut self, machines: &[&StatusPeer], status: &Status) {
+        let is_server = |machine: &Machine| machine.role == Some(Role::Server);
+        let live_servers =
+            machines.iter().filter(|peer| peer.live && self.machines.get(&peer.name).is_some_and(is_server));
+        if live_servers.count() >= status.wanted.servers {
+            // No server is missing, so a server that joins later must not count as a lost server's successor.
+            self.mark_replaced(usize::MAX, machines, status);
+        }
+
+        if self.machines.len() > machines.len() {
+            let listed: BTreeSet<&str> = machines.iter().map(|machine| &*machine.name).collect();
+            self.machines.retain(|name, machine| listed.contains(&**name) || machine.awaits_successor());
+        }
+    }
+
+    /// Adds an event to the leaky bucket, or returns false if that already holds `burst` events.
+    fn take_log_slot(&mut self, now: Instant, burst: u32) -> bool {
         let has_room = self.bucket_empty_at - now < DRAIN_TIME * burst;
         if has_room {
             self.bucket_empty_at = self.bucket_empty_at.max(now) + DRAIN_TIME;
         }
         has_room
     }
+}
+
+fn cluster_event(rule: &str, text: String) -> Decision {
+    Decision::new(Kind::Cluster, "cluster", rule, text)
+}
+
+fn machines_event(names: &[&str], rule: &str, mut phrase: String) -> Decision {
+    if names.len() > 1 {
+        phrase = phrase.replace("a server", "servers").replace("an agent", "agents");
+    }
+    Decision::new(Kind::Cluster, listed(names), rule, format!("{} {phrase}", listed(names)))
+}
+
+fn describe_replacement(successors: &[&str], replaced: &[String], spares: usize) -> String {
+    let spares_left = if spares == 0 { "no spare is".to_owned() } else { counted(spares, "spare") };
+    format!("{} replaced {} as a server; {spares_left} left", listed(successors), replaced.join(", "))
 }
 
 fn describe_revision(revision: &StatusRevision) -> String {

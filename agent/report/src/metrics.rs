@@ -57,11 +57,8 @@ pub fn text(status: &Status) -> String {
     page.gauge_if_known("muster_voter", help, k3s.voter.map(u8::from));
     let help = "Whether the own API is ready; absent when unknown or no server.";
     page.gauge_if_known("muster_api_ready", help, k3s.api.map(u8::from));
-    page.gauge_if_known(
-        "muster_node_ready",
-        "Whether the own node is Ready; absent when unknown.",
-        k3s.ready.map(u8::from),
-    );
+    let help = "Whether the own node is Ready; absent when unknown.";
+    page.gauge_if_known("muster_node_ready", help, k3s.ready.map(u8::from));
     let help = "Wall clock of this status, seconds since 1970.";
     page.gauge("muster_status_written_seconds", help, status.written_unix);
     if let Some(backup) = &status.backup {
@@ -113,11 +110,8 @@ fn write_findings(page: &mut MetricsText, status: &Status) {
     let found = findings::findings(status, &context);
     let series: BTreeSet<(String, &str)> =
         found.iter().map(|finding| (rule_label(&finding.why.rule), finding.fixed_by.word())).collect();
-    page.declare(
-        "muster_finding",
-        "gauge",
-        "1 for each thing that is wrong with the cluster, and who fixes it.",
-    );
+    let help = "1 for each thing that is wrong with the cluster, and who fixes it.";
+    page.declare("muster_finding", "gauge", help);
     for (rule, fixed_by) in series {
         page.add_series("muster_finding", &[("rule", &rule), ("fixed_by", fixed_by)], 1);
     }

@@ -15,6 +15,7 @@ use muster_core::status::Status;
 use muster_core::status::findings::{Finding, FixedBy};
 use muster_core::status::headline::{describe_serving_verb, headline};
 use muster_core::types::{Phase, format_duration, yes_or_no};
+use muster_sys::edge::clock::utc_minute;
 use ring::digest::{SHA256, digest};
 
 use self::text::{name, sentence, title};
@@ -172,35 +173,55 @@ fn what_to_do(findings: &[Finding]) -> Markup {
     }
 }
 
-/// The section on etcd's voting members: those that this machine has on record, and peers that say they vote.
-fn voters(status: &Status) -> Markup {
-    let own = &status.node.name;
-    // Each voter's name and problem. A problem is a class in the style sheet, a sign and a text.
-    let mut all = Vec::new();
-    let find_problem = |votes: Option<bool>| match votes {
-        Some(true) => None,
-        Some(false) => Some(("unwell", "!", "does not vote")),
-        None => Some(("unknown", "?", "not known")),
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum VoterState {
+    Votes,
+    DoesNotVote,
+    Unknown,
+    Silent,
+}
+
+/// etcd's voting members: those that this machine has on record, and then other machines that say they vote.
+fn list_voters(status: &Status) -> Vec<(&String, VoterState)> {
+    let own_name = &status.node.name;
+    let state_of = |votes: Option<bool>| match votes {
+        Some(true) => VoterState::Votes,
+        Some(false) => VoterState::DoesNotVote,
+        None => VoterState::Unknown,
     };
+
+    let mut voters = Vec::new();
     for voter in status.k3s.voters.keys() {
-        let mut live = status.peers.iter().filter(|peer| peer.live && peer.name == *voter);
-        let state = match (voter == own, live.next()) {
-            (true, _) => find_problem(status.k3s.voter),
-            (false, Some(peer)) => find_problem(peer.voter),
-            (false, None) => Some(("silent", "×", "silent")),
+        let state = if voter == own_name {
+            state_of(status.k3s.voter)
+        } else {
+            let live_peer = status.peers.iter().find(|peer| peer.live && peer.name == *voter);
+            live_peer.map_or(VoterState::Silent, |peer| state_of(peer.voter))
         };
-        all.push((voter.as_str(), state));
+        voters.push((voter, state));
     }
-    let voting_peers =
-        status.peers.iter().filter(|peer| peer.live && peer.voter == Some(true)).map(|peer| &peer.name);
-    let own_if_voting = (status.k3s.voter == Some(true)).then_some(own);
-    for voter in voting_peers.chain(own_if_voting) {
-        if !status.k3s.voters.contains_key(voter) {
-            all.push((voter.as_str(), None));
+    for peer in &status.peers {
+        if peer.live && peer.voter == Some(true) && !status.k3s.voters.contains_key(&peer.name) {
+            voters.push((&peer.name, VoterState::Votes));
         }
     }
-    let voting = all.iter().filter(|(_, state)| state.is_none()).count();
-    let unknown = all.iter().filter(|(_, state)| state.is_some_and(|(class, ..)| class == "unknown")).count();
+    if status.k3s.voter == Some(true) && !status.k3s.voters.contains_key(own_name) {
+        voters.push((own_name, VoterState::Votes));
+    }
+    voters
+}
+
+fn voters(status: &Status) -> Markup {
+    const MAX_VOTERS: usize = 12;
+    let all = list_voters(status);
+    let voting = all.iter().filter(|(_, state)| *state == VoterState::Votes).count();
+    let unknown = all.iter().filter(|(_, state)| *state == VoterState::Unknown).count();
+    let class_sign_and_label = |state: VoterState| match state {
+        VoterState::Votes => ("well", "✓", ""),
+        VoterState::DoesNotVote => ("unwell", "!", "does not vote"),
+        VoterState::Unknown => ("unknown", "?", "not known"),
+        VoterState::Silent => ("silent", "×", "silent"),
+    };
     html! {
         section {
             h2 { "Who " (describe_serving_verb(status, 1)) }
@@ -208,9 +229,9 @@ fn voters(status: &Status) -> Markup {
                 @if all.is_empty() { "Not known" } @else { (voting) " of " (all.len().max(status.wanted.servers)) }
                 @if unknown > 0 { ", " (unknown) " not known" }
             }
-            (short_list("names", &all, 12, "muster status", |(voter, state)| html! {
-                @let (class, sign, word) = state.unwrap_or(("well", "✓", ""));
-                i class=(class) aria-hidden="true" { (sign) } (name(voter)) " " span { (word) }
+            (short_list("names", &all, MAX_VOTERS, "muster status", |(voter, state)| html! {
+                @let (class, sign, label) = class_sign_and_label(*state);
+                i class=(class) aria-hidden="true" { (sign) } (name(voter)) " " span { (label) }
             }))
         }
     }
@@ -254,11 +275,14 @@ fn this_machine(status: &Status) -> Markup {
         Role::Undecided | Role::Unknown => "no role yet",
     };
     let address = node.address.map_or_else(|| "address not known".to_owned(), |address| address.to_string());
-    // Show the first reason only if the machine is not serving, and without its advice, which the findings have.
-    let (heading, first) =
-        if status.phase == Phase::Serving { ("Is doing", None) } else { ("Waits for", status.why.first()) };
-    let others = status.why.iter().skip(1).map(|why| (why, &*why.next));
-    let reasons: Vec<_> = first.map(|why| (why, "")).into_iter().chain(others).collect();
+    let is_serving = status.phase == Phase::Serving;
+    let heading = if is_serving { "Is doing" } else { "Waits for" };
+    // Each reason with its advice. The findings already have the advice for the first one.
+    let mut reasons = Vec::new();
+    if !is_serving && let Some(first) = status.why.first() {
+        reasons.push((first, ""));
+    }
+    reasons.extend(status.why.iter().skip(1).map(|why| (why, &*why.next)));
     let word = |fact| yes_or_no(fact, "not known");
     let version = if k3s.version.is_empty() { "version not known" } else { &*k3s.version };
     html! {
@@ -290,16 +314,21 @@ fn changes(status: &Status, decisions: &[Entry], now: i64) -> Markup {
             @if newest.is_empty() {
                 // An empty `head` means that the decision log could not be opened.
                 p.lead { @if status.decisions.head.is_empty() { "Not known" } @else { "Nothing" } }
-            }
-            (short_list("log", &newest[..newest.len().min(MAX_CHANGES)], MAX_CHANGES, "", |entry| html! {
-                @let decision = &entry.decision;
-                time { (utc_time_of_day(entry.unix_ms.div_euclid(1_000))) }
-                div {
-                    // Show the subject only if the sentence does not begin with it.
-                    b { @if !decision.detail.starts_with(&decision.subject) { (name(&decision.subject)) } }
-                    " " (sentence(&decision.detail)) " " code { (name(&decision.rule)) }
+            } @else {
+                ul.log {
+                    @for entry in newest.iter().take(MAX_CHANGES) {
+                        @let decision = &entry.decision;
+                        li {
+                            time { (utc_time_of_day(entry.unix_ms.div_euclid(1_000))) }
+                            div {
+                                @let repeats_subject = decision.detail.starts_with(&decision.subject);
+                                b { @if !repeats_subject { (name(&decision.subject)) } }
+                                " " (sentence(&decision.detail)) " " code { (name(&decision.rule)) }
+                            }
+                        }
+                    }
                 }
-            }))
+            }
             @if newest.len() > MAX_CHANGES { p.more { "All of them: " code { "muster log -v --since 1h" } } }
         }
     }
@@ -311,10 +340,11 @@ fn last_events(status: &Status) -> Markup {
         @if !events.is_empty() {
             section.changes {
                 h2 { "Last events" }
-                (short_list("log days", &events, events.len(), "", |event| html! {
-                    time { (muster_sys::edge::clock::utc_minute(event.unix)) }
-                    div { (sentence(&event.text)) }
-                }))
+                ul class="log days" {
+                    @for event in &events {
+                        li { time { (utc_minute(event.unix)) } div { (sentence(&event.text)) } }
+                    }
+                }
             }
         }
     }
@@ -385,13 +415,12 @@ fn time(seconds: u64) -> String {
 
 /// Uses non-breaking spaces after numbers. Not for texts with commands, because a shell rejects such spaces.
 fn join_numbers_to_units(text: &str) -> String {
-    let mut last = ' ';
-    let keep = |c| {
-        let after_number = c == ' ' && last.is_ascii_digit();
-        last = c;
-        if after_number { '\u{a0}' } else { c }
-    };
-    text.chars().map(keep).collect()
+    let mut joined = String::new();
+    for c in text.chars() {
+        let follows_digit = joined.ends_with(|last: char| last.is_ascii_digit());
+        joined.push(if c == ' ' && follows_digit { '\u{a0}' } else { c });
+    }
+    joined
 }
 
 fn utc_time_of_day(unix: i64) -> String {

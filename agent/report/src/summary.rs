@@ -94,24 +94,28 @@ fn facts(status: &Status, machines: &[StatusPeer]) -> Vec<String> {
     if !matches!(status.phase, Phase::Serving | Phase::Degraded) {
         return Vec::new();
     }
-    let servers = machines.iter().filter(|machine| machine.role == Role::Server && machine.serves());
-    // Prefer this machine, if it is a server.
-    let server = servers.min_by_key(|machine| machine.id != status.node.id);
-    let url = status.wanted.api.first().cloned().or_else(|| Some(server_url(server?.address)));
-    let holder_text =
-        status.floating_address.as_ref().map(|floating| format!(", {}", describe_holder(floating)));
-    let api = url.map(|url| format!("API: {url}{}", holder_text.unwrap_or_default()));
-    let backup = backup_line(status).unwrap_or_else(|| match status.wanted.backup_seconds {
+    let mut lines = Vec::new();
+    lines.extend(api_line(status, machines));
+    lines.extend(datastore_line(status));
+    lines.push(backup_line(status).unwrap_or_else(|| match status.wanted.backup_seconds {
         0 => "last backup: not known; this machine makes none".to_owned(),
         3_600 => "last backup: none yet; Muster makes one every hour".to_owned(),
         every => format!("last backup: none yet; Muster makes one every {}", format_duration(every)),
-    });
-    api.into_iter()
-        .chain(datastore_line(status))
-        .chain([backup])
-        .chain(survival_lines(status))
-        .chain(queue_line(status))
-        .collect()
+    }));
+    lines.extend(survival_lines(status));
+    lines.extend(queue_line(status));
+    lines
+}
+
+/// The configured URL of the API, or else that of a working server, preferably this machine.
+fn api_line(status: &Status, machines: &[StatusPeer]) -> Option<String> {
+    let servers = machines.iter().filter(|machine| machine.role == Role::Server && machine.serves());
+    let server = servers.min_by_key(|machine| machine.id != status.node.id);
+    let url = status.wanted.api.first().cloned().or(server.map(|server| server_url(server.address)))?;
+    Some(match &status.floating_address {
+        Some(floating) => format!("API: {url}, {}", describe_holder(floating)),
+        None => format!("API: {url}"),
+    })
 }
 
 /// The problems to show: the cluster's findings, plus this machine's own reasons where no finding says the same.
@@ -126,22 +130,18 @@ fn problems(status: &Status) -> Vec<Finding> {
         found.retain(|finding| !finding.why.has_any_rule(&[Rule::ServerSilent, Rule::NodeNotReady]));
     }
     // `status.why` has this machine's reasons. Unless it is serving, `findings` has already included the first.
-    let covered_reasons = usize::from(status.phase != Phase::Serving);
+    let covered_reasons = if status.phase == Phase::Serving { 0 } else { 1 };
     for why in status.why.iter().skip(covered_reasons) {
         let says_the_same =
             |finding: &Finding| is_about_same_server(why, &finding.why) || is_same_problem(why, &finding.why);
-        match found.iter().position(says_the_same).map(|at| &mut found[at]) {
-            // Muster should have fixed the problem by now, as by replacing a silent server after the grace period.
-            // So show this machine's advice instead of the finding's, because it says why that has not happened.
-            Some(duplicate)
-                if duplicate.fixed_by == FixedBy::Muster
-                    && duplicate.since_seconds > Some(status.wanted.grace_seconds) =>
-            {
+        if let Some(duplicate) = found.iter_mut().find(|finding| says_the_same(finding)) {
+            // If Muster should have fixed the problem by now, this machine's advice says why it has not.
+            let is_overdue = duplicate.since_seconds > Some(status.wanted.grace_seconds);
+            if duplicate.fixed_by == FixedBy::Muster && is_overdue {
                 duplicate.why.next.clone_from(&why.next);
             }
-            Some(_) => {}
-            None if why.rule == Rule::Serving => {}
-            None => found.push(Finding { why: why.clone(), since_seconds: None, fixed_by: FixedBy::Muster }),
+        } else if why.rule != Rule::Serving {
+            found.push(Finding { why: why.clone(), since_seconds: None, fixed_by: FixedBy::Muster });
         }
     }
     found
@@ -159,9 +159,10 @@ fn format_problem(status: &Status, problem: &Finding, width: usize) -> String {
     // For this machine's first reason, `since_seconds` is the time spent in the current phase. Name the phase, so that
     // this time is not confused with a duration in the reason's own text.
     let phase = if status.why.first() == Some(why) { format!("{} ", status.phase) } else { String::new() };
-    let since = since_seconds.filter(|seconds| *seconds > 0);
-    let since =
-        since.map(|seconds| format!(" ({phase}for {})", format_duration(seconds))).unwrap_or_default();
+    let since = match *since_seconds {
+        None | Some(0) => String::new(),
+        Some(seconds) => format!(" ({phase}for {})", format_duration(seconds)),
+    };
     let sign = if *fixed_by == FixedBy::You { "! " } else { "- " };
     let mut text = wrap(&format!("{}: {}{since}", why.rule, why.detail), sign, "  ", width);
     if !why.next.is_empty() {

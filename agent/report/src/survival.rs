@@ -43,7 +43,8 @@ fn count_tolerated_failures(status: &Status) -> usize {
     }
 
     let voters = &status.k3s.voters;
-    servers.filter(|server| voters.contains_key(&server.name)).count().saturating_sub(majority(voters.len()))
+    let live_voters = servers.filter(|server| voters.contains_key(&server.name)).count();
+    live_voters.saturating_sub(majority(voters.len()))
 }
 
 fn describe_spares(status: &Status) -> String {

@@ -18,59 +18,12 @@ pub(super) const MAX_LISTED_MACHINES: usize = 24;
 /// The long status without its first line: this node, its reasons, the table of all nodes, the certificate.
 /// Scripts read it, so its columns stay.
 pub fn status_table(status: &Status) -> String {
-    let mut text = String::new();
-    let _ = writeln!(
-        text,
-        "{} in cluster {}: {} for {}",
-        status.node.name,
-        status.cluster,
-        status.phase,
-        format_duration(status.since_seconds.max(0.0) as u64)
-    );
+    let since = format_duration(status.since_seconds.max(0.0) as u64);
+    let mut text =
+        format!("{} in cluster {}: {} for {since}\n", status.node.name, status.cluster, status.phase);
     text.push_str(&merged_reasons(status));
-    let own = status.own_as_peer();
-    // A silent peer is left out if a live machine has its name, because it was replaced.
-    let live = live_names(status);
-    let is_large_cluster = status.peers.len() > MAX_LISTED_MACHINES;
-    let (only_counted, mut shown): (Vec<&StatusPeer>, Vec<&StatusPeer>) = status
-        .peers
-        .iter()
-        .filter(|peer| peer.live || !live.contains(&*peer.name))
-        .partition(|peer| is_large_cluster && is_healthy_agent(peer));
-    shown.sort_by_cached_key(|peer| peer.sort_key());
-    let row = |name: String, peer: &StatusPeer| {
-        let phase = match (peer.live, peer.in_other_cluster) {
-            (false, _) => describe_silence(peer.silent_seconds),
-            (true, true) => peer.state().to_owned(),
-            (true, false) => peer.phase.word().to_owned(),
-        };
-        [
-            name,
-            if peer.address.is_unspecified() { "-".to_owned() } else { peer.address.to_string() },
-            peer.role_word().to_owned(),
-            phase,
-            // Show no flags for a silent node, because its last report may be outdated.
-            yes_or_no(peer.voter.filter(|_| peer.live), "-").to_owned(),
-            yes_or_no(peer.ready.filter(|_| peer.live), "-").to_owned(),
-            if peer.pool.is_empty() { "-".to_owned() } else { brief(&peer.pool) },
-            if peer.live { peer.why.clone() } else { String::new() },
-        ]
-    };
-    let head = ["NODE", "ADDRESS", "ROLE", "PHASE", "VOTER", "READY", "POOL", "WHY"].map(str::to_owned);
-    let mut rows = vec![head, row(format!("{} (this)", own.name), &own)];
-    rows.extend(shown.into_iter().map(|peer| row(peer.name.clone(), peer)));
     text.push('\n');
-    if status.machines().iter().any(|machine| !machine.pool.is_empty()) {
-        text.push_str(&columns(&rows));
-    } else {
-        let without_pool = |[name, address, role, phase, voter, ready, _, why]: [String; 8]| {
-            [name, address, role, phase, voter, ready, why]
-        };
-        text.push_str(&columns(&Vec::from_iter(rows.into_iter().map(without_pool))));
-    }
-    if !only_counted.is_empty() {
-        let _ = writeln!(text, "and {} healthy agents: --output json lists them", only_counted.len());
-    }
+    text.push_str(&node_table(status));
     let machines = status.machines();
     text.push_str(&version_line("k3s", &machines, |peer| {
         if peer.runs_k3s() { peer.k3s_version.as_deref() } else { None }
@@ -80,15 +33,9 @@ pub fn status_table(status: &Status) -> String {
         let _ = writeln!(text, "commit of Muster on this machine: {}", brief(commit));
     }
     if let Some(certificate) = &status.certificate {
-        let _ = writeln!(
-            text,
-            "\ncluster {} of era {}, created by {} at {}, CA {}",
-            certificate.cluster_id.short(),
-            certificate.era,
-            certificate.founder_name,
-            certificate.founder_address,
-            certificate.ca_hash
-        );
+        let cluster = format!("cluster {} of era {}", certificate.cluster_id.short(), certificate.era);
+        let founder = format!("{} at {}", certificate.founder_name, certificate.founder_address);
+        let _ = writeln!(text, "\n{cluster}, created by {founder}, CA {}", certificate.ca_hash);
     }
     if !status.k3s.voters.is_empty() {
         let voters: Vec<&str> = status.k3s.voters.keys().map(String::as_str).collect();
@@ -106,6 +53,54 @@ pub fn status_table(status: &Status) -> String {
         let _ = writeln!(text, "data that was moved aside here: {aside}; muster discarded lists it");
     }
     text
+}
+
+fn node_table(status: &Status) -> String {
+    // A silent peer is left out if a live machine has its name, because it was replaced.
+    let live = live_names(status);
+    let peers = status.peers.iter().filter(|peer| peer.live || !live.contains(&*peer.name));
+    let is_large_cluster = status.peers.len() > MAX_LISTED_MACHINES;
+    let (only_counted, mut shown): (Vec<&StatusPeer>, Vec<&StatusPeer>) =
+        peers.partition(|peer| is_large_cluster && is_healthy_agent(peer));
+    shown.sort_by_cached_key(|peer| peer.sort_key());
+
+    let own = status.own_as_peer();
+    let head = ["NODE", "ADDRESS", "ROLE", "PHASE", "VOTER", "READY", "POOL", "WHY"].map(str::to_owned);
+    let mut rows = vec![head, node_row(format!("{} (this)", own.name), &own)];
+    rows.extend(shown.into_iter().map(|peer| node_row(peer.name.clone(), peer)));
+
+    let mut text = if status.machines().iter().any(|machine| !machine.pool.is_empty()) {
+        columns(&rows)
+    } else {
+        let without_pool = |[name, address, role, phase, voter, ready, _, why]: [String; 8]| {
+            [name, address, role, phase, voter, ready, why]
+        };
+        columns(&Vec::from_iter(rows.into_iter().map(without_pool)))
+    };
+    if !only_counted.is_empty() {
+        let _ = writeln!(text, "and {} healthy agents: --output json lists them", only_counted.len());
+    }
+    text
+}
+
+fn node_row(name: String, peer: &StatusPeer) -> [String; 8] {
+    let phase = match (peer.live, peer.in_other_cluster) {
+        (false, _) => describe_silence(peer.silent_seconds),
+        (true, true) => peer.state().to_owned(),
+        (true, false) => peer.phase.word().to_owned(),
+    };
+    // Show no flags for a silent node, because its last report may be outdated.
+    let flag = |fact| if peer.live { yes_or_no(fact, "-") } else { "-" };
+    [
+        name,
+        if peer.address.is_unspecified() { "-".to_owned() } else { peer.address.to_string() },
+        peer.role_word().to_owned(),
+        phase,
+        flag(peer.voter).to_owned(),
+        flag(peer.ready).to_owned(),
+        if peer.pool.is_empty() { "-".to_owned() } else { brief(&peer.pool) },
+        if peer.live { peer.why.clone() } else { String::new() },
+    ]
 }
 
 /// One line with the versions of a program. It names the machines if they differ.
@@ -174,20 +169,25 @@ pub fn why_text(status: &Status) -> String {
 /// The reasons, with only one entry for each silent server. Both a finding (a problem that `muster health` derives
 /// from the status) and a reason from this machine's healing may report that server, with different durations.
 fn merged_reasons(status: &Status) -> String {
-    let mut silent = findings::list_silence_problems(status);
+    let mut silences = findings::list_silence_problems(status);
     let found = findings::findings(status, &FindingContext::default());
     let mut own_reasons = Vec::new();
     for why in &status.why {
-        match found.iter().find(|finding| is_about_same_server(why, &finding.why)) {
-            Some(matching_finding) if silent.contains(&matching_finding.why) => {}
-            // Until the server is due for replacement, show the finding instead of the reason.
-            Some(matching_finding) if matching_finding.since_seconds <= Some(status.wanted.grace_seconds) => {
-                silent.push(matching_finding.why.clone())
-            }
-            _ => own_reasons.push(why),
+        let Some(finding) = found.iter().find(|finding| is_about_same_server(why, &finding.why)) else {
+            own_reasons.push(why);
+            continue;
+        };
+        if silences.contains(&finding.why) {
+            continue;
+        }
+        // Once the server is due for replacement, show the reason, which says why it has not been replaced.
+        if finding.since_seconds > Some(status.wanted.grace_seconds) {
+            own_reasons.push(why);
+        } else {
+            silences.push(finding.why.clone());
         }
     }
-    format_reasons(status, &own_reasons, &silent)
+    format_reasons(status, &own_reasons, &silences)
 }
 
 /// Whether a reason from this machine's healing is about the server that a finding reports as silent. A reason
@@ -198,9 +198,9 @@ pub(super) fn is_about_same_server(reason: &Why, finding: &Why) -> bool {
         && (reason.machine.is_none() || reason.machine == finding.machine)
 }
 
-fn format_reasons(status: &Status, own: &[&Why], silent: &[Why]) -> String {
+fn format_reasons(status: &Status, own: &[&Why], silences: &[Why]) -> String {
     let mut text = String::new();
-    let others: Vec<&Why> = silent.iter().chain(&status.host).chain(&status.notes).collect();
+    let others: Vec<&Why> = silences.iter().chain(&status.host).chain(&status.notes).collect();
     for why in own {
         let _ = writeln!(text, "  {}: {}", why.rule, why.detail);
         // The advice of `Serving` is "nothing to do", which would mislead next to a problem.
@@ -225,10 +225,7 @@ pub(super) fn is_healthy_agent(peer: &StatusPeer) -> bool {
 }
 
 fn describe_silence(seconds: Option<u64>) -> String {
-    seconds.map_or_else(
-        || "not heard yet".to_owned(),
-        |seconds| format!("silent for {}", format_duration(seconds)),
-    )
+    seconds.map_or("not heard yet".to_owned(), |seconds| format!("silent for {}", format_duration(seconds)))
 }
 
 /// How long ago that was when the status was written.

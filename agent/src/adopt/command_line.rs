@@ -39,14 +39,17 @@ pub(super) fn describe_stray_word(words: &[String]) -> Option<String> {
     let name = |word: &String| brief(word.split('=').next().unwrap_or_default());
     let mut rest = words.iter().skip_while(|word| *word != "server" && *word != "agent");
     let mut previous_flag = name(rest.next()?);
-    let mut is_switch = false;
-    // Stop at a `$VARIABLE`, because it may expand to any number of words.
-    while let Some(word) = rest.next().filter(|word| !word.starts_with('$')) {
+    let mut follows_switch = false;
+    while let Some(word) = rest.next() {
+        // A `$VARIABLE` may expand to any number of words, so nothing after it can be judged.
+        if word.starts_with('$') {
+            return None;
+        }
         if word.starts_with('-') {
             previous_flag = name(word);
-            is_switch = SWITCHES.split_whitespace().any(|switch| switch == word.trim_start_matches('-'));
-            let is_value_next = !is_switch && !word.contains('=');
-            if is_value_next {
+            follows_switch = SWITCHES.split_whitespace().any(|switch| switch == word.trim_start_matches('-'));
+            if !follows_switch && !word.contains('=') {
+                // Skip the flag's value.
                 rest.next();
             }
             continue;
@@ -62,7 +65,7 @@ pub(super) fn describe_stray_word(words: &[String]) -> Option<String> {
         // No flag follows, so none is lost. But `--switch false` misleads: k3s ignores `false`, and the switch is on.
         let text =
             format!("k3s ignores the word after {previous_flag}, and that switch is on. Delete the word");
-        return (is_switch && word != "true").then_some(text);
+        return (follows_switch && word != "true").then_some(text);
     }
     None
 }

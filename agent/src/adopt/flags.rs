@@ -80,16 +80,19 @@ fn parse(words: Vec<String>) -> BTreeMap<String, Vec<String>> {
     // Skip `server` or `agent`.
     words.next_if(|role| !role.starts_with('-'));
     while let Some(word) = words.next() {
-        let Some(name) = word.strip_prefix('-').map(|name| long_name(name.trim_start_matches('-'))) else {
+        if !word.starts_with('-') {
             if words.peek().is_some_and(|next| next.starts_with('-')) {
                 flags.insert(STRAY.to_owned(), vec!["true".to_owned()]);
             }
             continue;
-        };
+        }
+        let name = long_name(word.trim_start_matches('-'));
         // The value of an `-arg` flag is another program's flag, so it may begin with a dash.
         let value = words.next_if(|next| name.ends_with("-arg") || !next.starts_with('-'));
         let mut value = value.unwrap_or_else(|| "true".to_owned());
-        if let Some(rest) = words.next_if(|next| value.starts_with('-') && !next.starts_with('-')) {
+        if value.starts_with('-')
+            && let Some(rest) = words.next_if(|next| !next.starts_with('-'))
+        {
             value = format!("{value}={rest}");
         }
         flags.entry(name).or_default().push(value);
@@ -101,7 +104,8 @@ impl K3sFlags {
     /// The flags of a Node; `None` if they cannot be read. If a flag that Muster always writes is not set, the value
     /// that k3s has chosen is filled in.
     pub fn of(node: &NodeInfo) -> Option<Self> {
-        let mut flags = parse(serde_json::from_str(node.annotations.get(NODE_ARGUMENTS)?).ok()?);
+        let words = serde_json::from_str(node.annotations.get(NODE_ARGUMENTS)?).ok()?;
+        let mut flags = parse(words);
         let variables: BTreeMap<String, String> =
             serde_json::from_str(node.annotations.get(NODE_ENVIRONMENT)?).ok()?;
         // Muster's systemd unit unsets some `K3S_*` variables, so those become flags. The others stay in effect.
@@ -116,19 +120,16 @@ impl K3sFlags {
         let addresses = flags.0.entry("node-ip".to_owned()).or_insert_with(|| node.addresses.clone());
         addresses.truncate(node.pod_cidrs.len().max(1));
         let address = addresses.first()?.clone();
-        // Add k3s's defaults for the flags that are not set.
         if node.is_server() {
             let external = flags.values("node-external-ip").first().and_then(|all| all.split(',').next());
-            let (pods, services) = match address.contains(':') {
-                true => ("fd00:42::/56", "fd00:43::/112"),
-                false => ("10.42.0.0/16", "10.43.0.0/16"),
-            };
+            let advertised = external.unwrap_or(&address).to_owned();
+            let is_ipv6 = address.contains(':');
             for (flag, value) in [
-                ("advertise-address", external.unwrap_or(&address).to_owned().as_str()),
-                ("cluster-cidr", pods),
+                ("advertise-address", advertised.as_str()),
+                ("cluster-cidr", if is_ipv6 { "fd00:42::/56" } else { "10.42.0.0/16" }),
                 ("cluster-domain", "cluster.local"),
                 ("flannel-backend", "vxlan"),
-                ("service-cidr", services),
+                ("service-cidr", if is_ipv6 { "fd00:43::/112" } else { "10.43.0.0/16" }),
             ] {
                 flags.0.entry(flag.to_owned()).or_insert_with(|| vec![value.to_owned()]);
             }
@@ -162,13 +163,13 @@ impl K3sFlags {
         flags.retain(|name, values| {
             if MANAGED_LISTS.contains(&name.as_str()) {
                 let parts = values.iter().flat_map(|text| text.split(',')).map(str::trim);
-                let normalise_cidr = |part: &str| networks(&[part.to_owned()]);
-                let normalise =
-                    |part: &str| if name.ends_with("-cidr") { normalise_cidr(part) } else { part.to_owned() };
-                *values = parts.filter(|part| !part.is_empty()).map(normalise).collect();
+                *values = parts.filter(|part| !part.is_empty()).map(str::to_owned).collect();
+                if name.ends_with("-cidr") {
+                    *values = values.iter().map(|cidr| networks(std::slice::from_ref(cidr))).collect();
+                }
             } else if !is_for_operators(name) {
-                *values =
-                    values.pop().filter(|last| !last.is_empty() && last != "false").into_iter().collect();
+                let last = values.pop().unwrap_or_default();
+                *values = if last.is_empty() || last == "false" { Vec::new() } else { vec![last] };
             }
             values.last().is_some_and(|last| !DEFAULTS.contains(&(name, last)))
         });
@@ -238,19 +239,18 @@ impl K3sFlags {
             ];
         }
         let mut keys = self.passed_through();
-        let s3_refusal = self.s3_refusal();
-        // `s3_refusal` has judged these flags together.
+        // `s3_refusal` judges these flags together.
         keys.retain(|name, _| !name.starts_with("etcd-s3-"));
-        let refused = refused_k3s_keys(&keys).into_iter();
-        let refused =
-            refused.map(|(name, reason)| format!("sets {}. {}", brief(name), advise_removal(name, &reason)));
-        let mut found: Vec<String> = refused.chain(s3_refusal).collect();
-        let is_masked =
-            |name: &&String| is_for_operators(name) && self.values(name).iter().any(|value| value == MASK);
-        let masked = keys.keys().filter(is_masked);
-        found.extend(
-            masked.map(|name| format!("sets the secret {}. Move it into a file or a Secret", brief(name))),
-        );
+        let mut found = Vec::new();
+        for (name, reason) in refused_k3s_keys(&keys) {
+            found.push(format!("sets {}. {}", brief(name), advise_removal(name, &reason)));
+        }
+        found.extend(self.s3_refusal());
+        for name in keys.keys() {
+            if is_for_operators(name) && self.values(name).iter().any(|value| value == MASK) {
+                found.push(format!("sets the secret {}. Move it into a file or a Secret", brief(name)));
+            }
+        }
         let advertised = self.values("advertise-address").first();
         if advertised.is_some_and(|address| Some(address) != self.values("node-ip").first()) {
             found.push(

@@ -13,6 +13,8 @@ use muster_sys::edge::http::Http;
 use super::flags::K3sFlags;
 use super::{Etcd, FoundCluster, Machine, Storage, running, service};
 
+const ALL_NODES: &str = "";
+
 /// Returns `paths` with the data directory that the other tool's k3s uses.
 pub fn with_foreign_data_dir(paths: Paths, role: K3sRole) -> Paths {
     let running = running::find(&paths).filter(|found| found.role == role).and_then(|found| found.data_dir);
@@ -58,9 +60,7 @@ pub fn explain_silent_api(paths: &Paths, role: K3sRole) -> String {
 
 pub async fn look(http: &Http, paths: &Paths) -> anyhow::Result<FoundCluster> {
     let api = local_api(http, paths, K3sRole::Server)?;
-    let label_selector = "";
-    let nodes =
-        api.nodes(label_selector).await.with_context(|| explain_silent_api(paths, K3sRole::Server))?;
+    let nodes = api.nodes(ALL_NODES).await.with_context(|| explain_silent_api(paths, K3sRole::Server))?;
     let has_etcd_role = nodes.iter().any(|node| node.roles.iter().any(|role| role == "etcd"));
     let machines: Vec<Machine> = nodes.into_iter().map(describe_node).collect();
     let is_there = |file: &str| fs::known_there(&paths.data_dir.join("server/db").join(file)).into_result();
@@ -70,8 +70,8 @@ pub async fn look(http: &Http, paths: &Paths) -> anyhow::Result<FoundCluster> {
     let has_datastore_flag = server_flags().any(|flags| flags.has("datastore-endpoint"));
     // As in k3s, an existing etcd log wins over every flag.
     let storage = if has_etcd_log || (has_etcd_role && !has_datastore_flag) {
-        let beside_sqlite = has_etcd_log && has_sqlite;
-        Storage::Etcd(inspect_etcd(http, paths, &api, beside_sqlite).await)
+        let has_sqlite_file = has_etcd_log && has_sqlite;
+        Storage::Etcd(inspect_etcd(http, paths, &api, has_sqlite_file).await)
     } else if server_flags().next().is_none() {
         // A sqlite file proves nothing here, because it may be left over from an earlier setup.
         anyhow::bail!("no server lists its flags on a Node, so the datastore is not known");
@@ -97,16 +97,16 @@ fn describe_node(node: NodeInfo) -> Machine {
     }
 }
 
-async fn inspect_etcd(http: &Http, paths: &Paths, api: &KubeApi<'_>, beside_sqlite: bool) -> Etcd {
+async fn inspect_etcd(http: &Http, paths: &Paths, api: &KubeApi<'_>, has_sqlite_file: bool) -> Etcd {
     let local = EtcdReader::local(http, paths).required("this server has no etcd");
-    let local = || local.as_ref().map_err(|cause| anyhow!("{cause}"));
+    let etcd = || local.as_ref().map_err(|cause| anyhow!("{cause}"));
     let (members, state, snapshots) =
-        tokio::join!(async { local()?.members().await }, async { local()?.state().await }, api.snapshots());
+        tokio::join!(async { etcd()?.members().await }, async { etcd()?.state().await }, api.snapshots());
     Etcd {
         members: Known::of_result("etcd's members", members),
         alarms: Known::of_result("etcd's alarms", state.map(|state| state.alarms)),
         snapshots: Known::of_result("k3s's snapshots", snapshots),
-        has_sqlite_file: beside_sqlite,
+        has_sqlite_file,
     }
 }
 

@@ -92,17 +92,18 @@ pub fn refusals(found: &FoundCluster, paths: &Paths, own_name: &str) -> anyhow::
     for peer in &found.machines {
         let lists_no_flags = || vec!["does not list its flags on its Node. Restart k3s there".to_owned()];
         let mut reasons = peer.flags.as_ref().map_or_else(lists_no_flags, K3sFlags::refusals);
-        reasons.extend(
-            refuse_old_release(&peer.k3s_version).into_iter().chain(refuse_differing_addresses(found, peer)),
-        );
+        reasons.extend(refuse_old_release(&peer.k3s_version));
+        reasons.extend(refuse_differing_addresses(found, peer));
         if peer.name == own_name {
-            let unit_name_refusal = running::find(paths).and_then(|k3s| k3s.explain_unusable_unit(paths));
-            let foreign_unit = service::foreign_unit(paths, K3sRole::Server).into_result()?;
-            reasons.extend(match (unit_name_refusal, foreign_unit) {
-                (Some(reason), _) => vec![reason],
-                (None, Some(_)) => service::refusals(paths, K3sRole::Server)?,
-                (None, None) => vec!["does not run k3s as /etc/systemd/system/k3s.service".to_owned()],
-            });
+            let unusable_unit = running::find(paths).and_then(|k3s| k3s.explain_unusable_unit(paths));
+            let has_foreign_unit = service::foreign_unit(paths, K3sRole::Server).into_result()?.is_some();
+            if let Some(reason) = unusable_unit {
+                reasons.push(reason);
+            } else if has_foreign_unit {
+                reasons.extend(service::refusals(paths, K3sRole::Server)?);
+            } else {
+                reasons.push("does not run k3s as /etc/systemd/system/k3s.service".to_owned());
+            }
             match &found.storage {
                 Storage::Sqlite => reasons.extend(sqlite::refusals(paths, &peer.k3s_version)?),
                 // An external datastore is always refused, so give a reason if there is none yet.
@@ -116,13 +117,14 @@ pub fn refusals(found: &FoundCluster, paths: &Paths, own_name: &str) -> anyhow::
 }
 
 fn refuse_old_release(release: &str) -> Option<String> {
-    (Release::parse(release)? < Release::parse(OLDEST_K3S)?).then(|| {
-        let releases = upgrade_path(release, OLDEST_K3S).join(", ");
-        format!(
-            "runs k3s {release}, which is too old for Muster. Upgrade it with the tool that installed it, servers first, \
-             to the last release of each: {releases}"
-        )
-    })
+    if Release::parse(release)? >= Release::parse(OLDEST_K3S)? {
+        return None;
+    }
+    let releases = upgrade_path(release, OLDEST_K3S).join(", ");
+    Some(format!(
+        "runs k3s {release}, which is too old for Muster. Upgrade it with the tool that installed it, servers first, \
+         to the last release of each: {releases}"
+    ))
 }
 
 /// Refuses a machine whose Node address differs from its etcd address, as a VPN or cloud controller may cause

@@ -104,12 +104,12 @@ impl Originals {
             gate_drop_in_path(paths, role),
         ];
         paths_to_save.extend(extra_files(paths, ForeignKind::ConfigDropIn)?);
-        paths_to_save.extend(
-            extra_files(paths, ForeignKind::Environment)?.filter(|path| !fs::known_there(path).is_absent()),
-        );
+        let environment_files = extra_files(paths, ForeignKind::Environment)?;
+        paths_to_save.extend(environment_files.filter(|path| !fs::known_there(path).is_absent()));
         paths_to_save.push(unit_file(paths, role));
-        let files = paths_to_save.into_iter().map(|path| Original::of(&path).map(|file| (path, file)));
+
         let flags = flags.context("k3s's flags cannot be read from its Node")?;
+        let files = paths_to_save.into_iter().map(|path| Original::of(&path).map(|file| (path, file)));
         let saved = Self { flags, files: files.collect::<anyhow::Result<_>>()? };
         FILE.write(&paths.state_dir, &saved)?;
         Ok(saved)

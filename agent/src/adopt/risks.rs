@@ -52,7 +52,7 @@ impl Assessment {
     }
 
     /// The fact's value. An unknown fact is added to `unchecked`.
-    fn value_or_unchecked<'a, T>(&mut self, fact: &'a Known<T>) -> Option<&'a T> {
+    fn get_or_note_unchecked<'a, T>(&mut self, fact: &'a Known<T>) -> Option<&'a T> {
         if let Known::Unknown(unread) = fact {
             self.unchecked.push(format!("{} ({})", unread.what, unread.cause));
         }
@@ -60,14 +60,11 @@ impl Assessment {
     }
 
     fn add_sqlite_risks(&mut self, found: &FoundCluster) {
-        let server = found.data_dir.join("server");
+        let server = found.data_dir.join("server").display().to_string();
         self.add(
             "no-snapshot",
             "k3s takes no snapshots of sqlite. If this disk fails, only a backup of your own has the cluster",
-            format!(
-                "regularly copy {0}/db and {0}/token to another machine, while k3s is stopped",
-                server.display()
-            ),
+            format!("regularly copy {server}/db and {server}/token to another machine, while k3s is stopped"),
         );
         self.add(
             "one-server",
@@ -77,7 +74,7 @@ impl Assessment {
     }
 
     fn check_etcd(&mut self, found: &FoundCluster, etcd: &Etcd, now_unix: i64) {
-        if let Some(alarms) = self.value_or_unchecked(&etcd.alarms).filter(|alarms| !alarms.is_empty()) {
+        if let Some(alarms) = self.get_or_note_unchecked(&etcd.alarms).filter(|alarms| !alarms.is_empty()) {
             self.add(
                 "etcd-alarm",
                 format!("etcd raised the alarm {}: the cluster takes no changes", alarms.join(", ")),
@@ -93,10 +90,10 @@ impl Assessment {
             );
         }
         self.check_join_flags(found);
-        if let Some(snapshots) = self.value_or_unchecked(&etcd.snapshots) {
+        if let Some(snapshots) = self.get_or_note_unchecked(&etcd.snapshots) {
             self.check_snapshots(found, snapshots, now_unix);
         }
-        if let Some(members) = self.value_or_unchecked(&etcd.members) {
+        if let Some(members) = self.get_or_note_unchecked(&etcd.members) {
             self.check_members(&found.machines, members);
         }
     }
@@ -106,23 +103,15 @@ impl Assessment {
         let servers: Vec<&Machine> = found.machines.iter().filter(|node| node.server).collect();
         for server in &servers {
             let others = servers.iter().filter(|other| other.name != server.name);
-            // The advice names another server to join, preferably a Ready one.
+            // The advice names another server to join, preferably a Ready one. A single server has none to join.
             let Some(other) = others.min_by_key(|other| !other.ready) else { return };
             let Some(flags) = &server.flags else {
                 self.unchecked.push(format!("the flags of {} (its Node does not have them)", server.name));
                 continue;
             };
-            let port = other
-                .flags
-                .as_ref()
-                .and_then(|flags| flags.values("https-listen-port").last()?.parse().ok())
-                .unwrap_or(6443);
-            let endpoint = other
-                .address
-                .map_or(format!("{}:{port}", other.name), |ip| SocketAddr::new(ip, port).to_string());
             let mut missing_keys = Vec::new();
             if !flags.has("server") {
-                missing_keys.push(format!("\"server: https://{endpoint}\""));
+                missing_keys.push(format!("\"server: https://{}\"", api_endpoint(other)));
             }
             if !flags.has("token") && !flags.has("token-file") {
                 let token_file = found.data_dir.join("server/token");
@@ -204,29 +193,27 @@ impl Assessment {
     }
 
     fn check_certificates(&mut self, found: &FoundCluster, now_unix: i64) {
-        let all = self.value_or_unchecked(&found.certificates).into_iter().flatten();
+        let all = self.get_or_note_unchecked(&found.certificates).into_iter().flatten();
         let expiring = all.filter(|certificate| certificate.ends - now_unix < RENEWED_WITHIN);
         let (authorities, leaves): (Vec<_>, Vec<_>) = expiring.partition(|certificate| certificate.is_ca());
-        for (group, next) in [
-            (
-                authorities,
-                "replace the CA (https://docs.k3s.io/cli/certificate). A restart does not renew it",
-            ),
-            (
-                leaves,
-                "restart k3s on one machine after the other, servers first. That renews their certificates",
-            ),
-        ] {
+        let for_ca = "replace the CA (https://docs.k3s.io/cli/certificate). A restart does not renew it";
+        let for_leaf =
+            "restart k3s on one machine after the other, servers first. That renews their certificates";
+        for (group, advice) in [(authorities, for_ca), (leaves, for_leaf)] {
             let Some(first) = group.into_iter().min_by_key(|certificate| certificate.ends) else { continue };
             let time = format_duration((first.ends - now_unix).unsigned_abs());
-            let when = if first.ends > now_unix {
-                format!("expires in {time}")
-            } else {
-                format!("expired {time} ago")
-            };
-            self.add("certificate-expires", format!("{} {when}", first.path), next);
+            let is_valid = first.ends > now_unix;
+            let when = if is_valid { format!("expires in {time}") } else { format!("expired {time} ago") };
+            self.add("certificate-expires", format!("{} {when}", first.path), advice);
         }
     }
+}
+
+/// A server's `HOST:PORT` for k3s's flag `server`.
+fn api_endpoint(server: &Machine) -> String {
+    let port_flag = server.flags.as_ref().and_then(|flags| flags.values("https-listen-port").last());
+    let port = port_flag.and_then(|text| text.parse().ok()).unwrap_or(6443);
+    server.address.map_or(format!("{}:{port}", server.name), |ip| SocketAddr::new(ip, port).to_string())
 }
 
 #[cfg(test)]

@@ -25,29 +25,31 @@ pub struct RunningK3s {
 pub fn find(paths: &Paths) -> Option<RunningK3s> {
     let processes = paths.root.join("proc");
     let pids = fs::known_names(&processes).assume_absent("without /proc, k3s is still found by its unit")?;
-    pids.iter().find_map(|pid| {
-        let process = processes.join(pid);
-        let read = |name: &str| fs::read_text(&process.join(name)).ok().flatten();
-        if !read("comm")?.starts_with("k3s") {
-            return None;
-        }
-        let role = match read("cmdline")?.split(['\0', ' ']).skip(1).find(|word| !word.starts_with('-'))? {
-            "server" => K3sRole::Server,
-            "agent" => K3sRole::Agent,
-            _ => return None,
-        };
-        let cgroups = read("cgroup")?;
-        let service = cgroups.lines().find_map(|line| line.rsplit('/').next()?.strip_suffix(".service"))?;
-        let working_dir = fs::known_link(&process.join("cwd"))
-            .assume_absent("k3s's configuration then gives the data directory");
-        let data_dir = match working_dir {
-            Some(dir) if role == K3sRole::Server && dir.ends_with("server") => {
-                dir.parent().map(Path::to_owned)
-            }
-            _ => None,
-        };
-        Some(RunningK3s { role, service: service.to_owned(), data_dir })
-    })
+    pids.iter().find_map(|pid| inspect_process(&processes.join(pid)))
+}
+
+/// `None` unless this directory of `/proc` belongs to a k3s server or agent in a systemd service.
+fn inspect_process(process: &Path) -> Option<RunningK3s> {
+    let read = |name: &str| fs::read_text(&process.join(name)).ok().flatten();
+    if !read("comm")?.starts_with("k3s") {
+        return None;
+    }
+    let command_line = read("cmdline")?;
+    let subcommand = command_line.split(['\0', ' ']).skip(1).find(|word| !word.starts_with('-'))?;
+    let role = match subcommand {
+        "server" => K3sRole::Server,
+        "agent" => K3sRole::Agent,
+        _ => return None,
+    };
+    let cgroups = read("cgroup")?;
+    let service = cgroups.lines().find_map(|line| line.rsplit('/').next()?.strip_suffix(".service"))?;
+    let working_dir = fs::known_link(&process.join("cwd"))
+        .assume_absent("k3s's configuration then gives the data directory");
+    let data_dir = match working_dir {
+        Some(dir) if role == K3sRole::Server && dir.ends_with("server") => dir.parent().map(Path::to_owned),
+        _ => None,
+    };
+    Some(RunningK3s { role, service: service.to_owned(), data_dir })
 }
 
 impl RunningK3s {

@@ -22,6 +22,9 @@ use super::command_line;
 /// The keys that k3s's installer writes. Muster's unit has them too, so replacing the unit does not lose them.
 const USUAL_KEYS: &str = "Description Documentation Type KillMode Delegate User LimitNOFILE LimitNPROC LimitCORE \
                           TasksMax TimeoutStartSec Restart RestartSec WantedBy ExecStart";
+/// As in systemd, `%N` stands for the unit's name.
+const USUAL_ENVIRONMENT_FILES: [&str; 3] =
+    ["/etc/systemd/system/%N.service.env", "/etc/default/%N", "/etc/sysconfig/%N"];
 
 pub fn unit_file(paths: &Paths, role: K3sRole) -> PathBuf {
     paths.root.join(format!("etc/systemd/system/{}.service", role.service()))
@@ -57,6 +60,21 @@ pub fn remove_gate(paths: &Paths, role: K3sRole) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Whether k3s's installer writes such a line, so that nothing is lost when Muster replaces the unit.
+fn is_usual_line(key: &str, value: &str, service: &str) -> bool {
+    match key {
+        "Wants" | "After" => {
+            value.split_whitespace().all(|unit| ["network.target", "network-online.target"].contains(&unit))
+        }
+        "ExecStartPre" => value.contains("modprobe") || value.contains("nm-cloud-setup"),
+        "EnvironmentFile" => {
+            let expand = |path: &str| path.trim_start_matches('-').replace("%N", service);
+            USUAL_ENVIRONMENT_FILES.iter().any(|usual| expand(usual) == expand(value))
+        }
+        _ => USUAL_KEYS.split_whitespace().any(|usual| usual == key),
+    }
+}
+
 /// Lists what would be lost or harmed if Muster's unit replaced this one. Each text is a sentence without
 /// its subject: the caller puts the node's name in front.
 pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
@@ -68,21 +86,6 @@ pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
         .filter(|line| !line.trim_start().starts_with(['#', ';']))
         .filter_map(|line| line.split_once('=').map(|(key, value)| (key.trim(), value.trim())))
         .collect();
-    let is_usual = |(key, value): &&(&str, &str)| match *key {
-        "Wants" | "After" => {
-            value.split_whitespace().all(|unit| ["network.target", "network-online.target"].contains(&unit))
-        }
-        "ExecStartPre" => value.contains("modprobe") || value.contains("nm-cloud-setup"),
-        "EnvironmentFile" => {
-            let env_file = value.trim_start_matches('-').replace("%N", role.service());
-            let installers_file = format!("/etc/systemd/system/{}.service.env", role.service());
-            env_file == installers_file
-                || ["default", "sysconfig"]
-                    .iter()
-                    .any(|dir| env_file == format!("/etc/{dir}/{}", role.service()))
-        }
-        key => USUAL_KEYS.split_whitespace().any(|usual| usual == key),
-    };
     let shown_path = file.display();
     let binary = paths.binary.display().to_string();
     let file_and_line = |key: &str, value: &str| {
@@ -91,23 +94,20 @@ pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
             text.lines().position(|line| line.trim_start().starts_with(key) && line.contains(first_word));
         format!("{shown_path}:{}", index.unwrap_or(0) + 1)
     };
-    let describe_lost_line = |(key, value): &(&str, &str)| {
-        if let Some(name) = find_conflicting_unit_settings(value).first() {
-            let config = paths.config();
-            return format!(
-                "sets {name} in {}. Move that setting into {}",
-                file_and_line(key, value),
-                config.display()
-            );
-        }
-        format!(
-            "has {} in {}, and Muster replaces that file. Move the line, with its [section], into {shown_path}.d/own.conf",
-            brief(key),
-            file_and_line(key, value)
-        )
-    };
-    let mut found: Vec<String> =
-        lines.iter().filter(|line| !is_usual(line)).map(describe_lost_line).collect();
+
+    let mut found = Vec::new();
+    for (key, value) in lines.iter().filter(|(key, value)| !is_usual_line(key, value, role.service())) {
+        let location = file_and_line(key, value);
+        found.push(match find_conflicting_unit_settings(value).first() {
+            Some(name) => {
+                format!("sets {name} in {location}. Move that setting into {}", paths.config().display())
+            }
+            None => format!(
+                "has {} in {location}, and Muster replaces that file. Move the line, with its [section], into {shown_path}.d/own.conf",
+                brief(key)
+            ),
+        });
+    }
     if !lines.contains(&("KillMode", "process")) {
         found.push(format!(
             "lacks KillMode=process in {shown_path}, so a restart of k3s would end its pods. Add it"
@@ -121,22 +121,25 @@ pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
             "does not run k3s from {binary}. Copy k3s there, and begin the command in {location} with that path"
         ));
     }
-    found.extend(
-        command_line::describe_stray_word(&words).map(|text| format!("has a mistake in {location}: {text}")),
-    );
-    let gate = gate_drop_in_path(paths, role);
+    if let Some(mistake) = command_line::describe_stray_word(&words) {
+        found.push(format!("has a mistake in {location}: {mistake}"));
+    }
+    found.extend(list_drop_in_conflicts(paths, role)?);
+    Ok(found)
+}
+
+fn list_drop_in_conflicts(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
+    let mut found = Vec::new();
     for (kind, path) in extra_config_files(paths).into_result()?.unwrap_or_default() {
-        if kind == ForeignKind::UnitDropIn && path != gate {
-            let keys =
-                find_conflicting_unit_settings(&text_for_k3s(&path).into_result()?.unwrap_or_default());
-            let finding = |key| {
-                format!(
+        if kind == ForeignKind::UnitDropIn && path != gate_drop_in_path(paths, role) {
+            let text = text_for_k3s(&path).into_result()?.unwrap_or_default();
+            for key in find_conflicting_unit_settings(&text) {
+                found.push(format!(
                     "has {key} in {}, which would contradict Muster. Move that setting into {}, and remove it there",
                     path.display(),
                     paths.config().display()
-                )
-            };
-            found.extend(keys.into_iter().map(finding));
+                ));
+            }
         }
     }
     Ok(found)
@@ -149,7 +152,8 @@ pub fn data_dir(paths: &Paths, role: K3sRole) -> Option<PathBuf> {
         .and_then(|unit| conflicts::parse_unit_flags(&unit).remove("data-dir"));
     let in_files =
         || operators_files(paths).into_iter().rev().find_map(|mut file| file.keys.remove("data-dir"));
-    texts(&in_unit.or_else(in_files)?).pop().map(PathBuf::from)
+    let value = in_unit.or_else(in_files)?;
+    texts(&value).pop().map(PathBuf::from)
 }
 
 /// The name of this machine's Node, from its kubelet's certificate.

@@ -72,10 +72,13 @@ fn shared_flags<'a>(machines: impl Iterator<Item = &'a Machine>) -> Option<K3sFl
         let is_local_interface = name == "flannel-iface" && kind_of(value) != LinkKind::Vpn;
         name.starts_with("node-") || is_local_interface || value.contains("provider-id")
     };
-    Some((*flag_sets.first()?).clone().filter_values(|name, value| match flag_sets.len() {
-        1 => !is_machine_specific(name, value),
-        _ => flag_sets.iter().all(|other| other.values(name).contains(value)),
-    }))
+    let (&first, others) = flag_sets.split_first()?;
+    if others.is_empty() {
+        return Some(first.clone().filter_values(|name, value| !is_machine_specific(name, value)));
+    }
+    let is_shared =
+        |name: &str, value: &String| others.iter().all(|other| other.values(name).contains(value));
+    Some(first.clone().filter_values(is_shared))
 }
 
 /// The flags of this machine that the settings lack, as keys of its `config.user.yaml`.

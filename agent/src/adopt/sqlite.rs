@@ -71,7 +71,8 @@ pub fn percent_copied(paths: &Paths) -> Option<u64> {
     let files = names.iter().map(|name| fs::known_metadata(&copy.join(name)));
     let copied: u64 =
         files.filter_map(|file| Some(file.assume_absent("it only lowers the progress shown")?.len())).sum();
-    Some((copied * 10).checked_div(size(paths).ok()?)? * 10).filter(|percent| *percent < 100)
+    let total = size(paths).ok()?;
+    if copied >= total { None } else { Some(copied * 10 / total * 10) }
 }
 
 /// Why the migration would fail. The caller puts the node's name in front of each text.
@@ -85,12 +86,10 @@ pub fn refusals(paths: &Paths, release: &str) -> anyhow::Result<Vec<String>> {
     let file_system = nix::sys::statvfs::statvfs(&db)?;
     // Room for the safety copy, for etcd's database and for etcd's log.
     let needed = size + 2 * size.min(ETCD_QUOTA_BYTES) + SPARE_BYTES;
-    if u128::from(file_system.blocks_available()) * u128::from(file_system.fragment_size()) < needed.into() {
-        found.push(format!(
-            "needs {} MiB in {} to move from sqlite to etcd. Make room",
-            needed >> 20,
-            db.display()
-        ));
+    let available = u128::from(file_system.blocks_available()) * u128::from(file_system.fragment_size());
+    if available < u128::from(needed) {
+        let mib = needed >> 20;
+        found.push(format!("needs {mib} MiB in {} to move from sqlite to etcd. Make room", db.display()));
     }
     Ok(found)
 }
@@ -100,12 +99,8 @@ pub async fn prepare(paths: &Paths) -> anyhow::Result<()> {
     let db = directory(paths);
     let member = db.join("etcd/member");
     ensure!(fs::known_there(&member.join("wal")).is_absent(), "{} has data of etcd already", db.display());
-    ensure!(
-        fs::known_there(&db.join(DATABASE_FILE)).into_result()?.is_some(),
-        "{} has no {}",
-        db.display(),
-        DATABASE_FILE
-    );
+    let has_database = fs::known_there(&db.join(DATABASE_FILE)).into_result()?.is_some();
+    ensure!(has_database, "{} has no {DATABASE_FILE}", db.display());
     // Remove what an interrupted attempt has copied.
     if fs::known_there(&db.join(COPY_DIRECTORY)).into_result()?.is_some() {
         fs::remove_tree(&db.join(COPY_DIRECTORY))?;
@@ -130,13 +125,12 @@ pub async fn prepare(paths: &Paths) -> anyhow::Result<()> {
 /// `FIRST_REVISION`, and silently get other revisions and data. After a snapshot it gets the database instead.
 pub fn lacks_snapshot(paths: &Paths) -> bool {
     let db = directory(paths);
-    let names = || {
-        fs::known_names(&db.join("etcd/member/snap"))
-            .assume_absent("an unreadable directory only makes the adoption wait")
-    };
-    let has_snapshot = || names().into_iter().flatten().any(|name| name.ends_with(".snap"));
-    let may_be_migrated = !fs::known_there(&db.join("state.db.migrated")).is_absent();
-    may_be_migrated && !has_snapshot()
+    if fs::known_there(&db.join("state.db.migrated")).is_absent() {
+        return false;
+    }
+    let names = fs::known_names(&db.join("etcd/member/snap"))
+        .assume_absent("an unreadable directory only makes the adoption wait");
+    !names.unwrap_or_default().iter().any(|name| name.ends_with(".snap"))
 }
 
 /// Adds empty entries to etcd's log until etcd writes a snapshot. With k3s's settings that takes 10,000.

@@ -54,12 +54,10 @@ impl Keepalived<'_> {
     pub fn text(&self) -> String {
         let Self { floating, own, interface, others, muster } = self;
         let higher_peers = others.iter().filter(|other| *other > own).count().min(100);
-        let peers: String = others.iter().map(|other| format!("        {other}\n")).collect();
         let uses_multicast = others.is_empty();
-        let peers = match uses_multicast {
-            true => String::new(),
-            false => format!("    unicast_src_ip {own}\n    unicast_peer {{\n{peers}    }}\n"),
-        };
+        let peers: String = others.iter().map(|other| format!("        {other}\n")).collect();
+        let unicast_block = format!("    unicast_src_ip {own}\n    unicast_peer {{\n{peers}    }}\n");
+        let unicast = if uses_multicast { "" } else { unicast_block.as_str() };
         let prefix = if floating.is_ipv4() { 32 } else { 128 };
         // With multicast, Keepalived 2.0 accepts only a link-local address as the first IPv6 address (`vrrp.c`),
         // so add one that no other machine uses.
@@ -71,7 +69,7 @@ impl Keepalived<'_> {
             "{MANAGED_HEADER}global_defs {{\n    enable_script_security\n    script_user root\n}}\n\n\
              vrrp_script api {{\n    script \"{muster} address check\"\n    interval 1\n    timeout 3\n    fall 2\n    rise 2\n    init_fail\n}}\n\n\
              vrrp_instance api {{\n    state BACKUP\n    nopreempt\n    interface {interface}\n    virtual_router_id {}\n\
-             \x20   priority {}\n    advert_int 1\n{peers}\
+             \x20   priority {}\n    advert_int 1\n{unicast}\
              \x20   virtual_ipaddress {{\n{link_local}        {floating}/{prefix} dev {interface}\n    }}\n\
              \x20   track_script {{\n        api\n    }}\n}}\n",
             router_id(*floating),
@@ -97,12 +95,13 @@ pub fn may_replace(text: &str) -> bool {
         ["frontend", "listen", "backend", "vrrp_instance", "virtual_server", "vrrp_sync_group", "include"];
     let defines_service =
         |line: &str| line.split_whitespace().next().is_some_and(|word| SERVICE_KEYWORDS.contains(&word));
-    let words = |line: &'_ str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
-    let servers =
-        || text.lines().map(words).filter(|words| words.first().is_some_and(|word| word == "server"));
+    let names_real_server = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        ["server", _name, address, ..] => !EXAMPLE_SERVERS.contains(&address),
+        ["server", ..] => true,
+        _ => false,
+    };
     let is_haproxy_example = text.contains("Example configuration for a possible web application")
-        && servers()
-            .all(|words| words.get(2).is_some_and(|address| EXAMPLE_SERVERS.contains(&address.as_str())));
+        && !text.lines().any(names_real_server);
     let is_keepalived_example =
         text.contains("acassen@firewall.loc") && text.split_whitespace().any(|word| word == "192.168.200.16");
     text.starts_with(MANAGED_HEADER.trim_end())

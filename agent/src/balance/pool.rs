@@ -61,7 +61,9 @@ impl Servers {
             CheckResult::Draining => server.is_healthy = false,
             CheckResult::Failed => {
                 server.failed_checks = server.failed_checks.saturating_add(1);
-                server.is_healthy &= server.failed_checks < MAX_FAILED_CHECKS;
+                if server.failed_checks >= MAX_FAILED_CHECKS {
+                    server.is_healthy = false;
+                }
             }
         }
     }
@@ -76,8 +78,11 @@ impl Servers {
 
     /// Whether this server's connections should be closed: it takes no requests, and another server does.
     fn should_move_clients(&self, at: SocketAddr) -> bool {
-        !self.0.get(&at).is_some_and(|server| server.is_usable())
-            && self.0.values().any(|server| server.is_usable())
+        !self.is_usable(at) && self.0.values().any(|server| server.is_usable())
+    }
+
+    fn is_usable(&self, at: SocketAddr) -> bool {
+        self.0.get(&at).is_some_and(|server| server.is_usable())
     }
 }
 
@@ -104,10 +109,9 @@ impl Pool {
 
     pub fn record_check(&self, at: SocketAddr, result: CheckResult) {
         let mut servers = self.servers();
-        let is_usable = |servers: &Servers| servers.0.get(&at).is_some_and(|server| server.is_usable());
-        let was_usable = is_usable(&servers);
+        let was_usable = servers.is_usable(at);
         servers.record_check(at, result);
-        let is_usable_now = is_usable(&servers);
+        let is_usable_now = servers.is_usable(at);
         drop(servers);
         if was_usable != is_usable_now {
             tracing::info!(server = %at, takes_connections = is_usable_now, "an API server was looked at");

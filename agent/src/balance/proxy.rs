@@ -27,6 +27,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const MOVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Seconds without a sign of life after which the other side counts as dead.
 const KEEPALIVE_SECONDS: u32 = 30;
+const LISTEN_BACKLOG: u32 = 1_024;
+const MIN_CONNECTIONS: usize = 64;
 const MAX_CONNECTIONS: usize = 20_000;
 /// File descriptors that are reserved for the rest of this program.
 const RESERVED_FILES: u64 = 512;
@@ -82,7 +84,7 @@ impl Proxy {
         socket.set_reuseport(true)?;
         setsockopt(&socket, sockopt::IpFreebind, &true)?;
         socket.bind(listen)?;
-        let listener = socket.listen(1_024)?;
+        let listener = socket.listen(LISTEN_BACKLOG)?;
         let at = listener.local_addr()?;
         let (end, ended) = oneshot::channel();
         let task = Task(spawn(accept(listener, pool, ended)));
@@ -107,9 +109,8 @@ impl Proxy {
 /// How many connections are possible: each needs two file descriptors.
 fn max_connections() -> usize {
     let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(1_024, |(soft, _)| soft);
-    usize::try_from(files.saturating_sub(RESERVED_FILES) / 2)
-        .unwrap_or(MAX_CONNECTIONS)
-        .clamp(64, MAX_CONNECTIONS)
+    let connections = files.saturating_sub(RESERVED_FILES) / 2;
+    usize::try_from(connections).unwrap_or(MAX_CONNECTIONS).clamp(MIN_CONNECTIONS, MAX_CONNECTIONS)
 }
 
 async fn accept(listener: TcpListener, pool: Arc<Pool>, mut ended: oneshot::Receiver<()>) {

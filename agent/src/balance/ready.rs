@@ -34,7 +34,7 @@ struct ReadyState {
     /// Since when this machine has been leaving the cluster: it takes no new connections.
     leaving_since: Option<Instant>,
     /// After a stop was announced: the time at which the balancers will have drained this server.
-    drained_at: Option<Instant>,
+    drain_ends_at: Option<Instant>,
     /// When Muster's own balancer last checked the API, and when a third-party balancer did.
     muster_checked_at: Option<Instant>,
     others_checked_at: Option<Instant>,
@@ -77,11 +77,11 @@ impl ReadyState {
 
     /// When the drain for the announced stop ends. `None` without an announcement, or if it has expired.
     fn stop_drain_end(&self, now: Instant) -> Option<Instant> {
-        self.drained_at.filter(|until| now < *until + STOP_REQUEST_LIFETIME)
+        self.drain_ends_at.filter(|until| now < *until + STOP_REQUEST_LIFETIME)
     }
 
-    /// Whether k3s may stop now. The first call announces the stop, which starts the drain.
-    fn may_stop(&mut self, now: Instant) -> bool {
+    /// Returns whether k3s may stop now. The first call announces the stop, which starts the drain.
+    fn request_stop(&mut self, now: Instant) -> bool {
         if let Some(until) = self.stop_drain_end(now) {
             return now >= until;
         }
@@ -90,7 +90,7 @@ impl ReadyState {
         let until = drains.iter().map(|drain| drain.began_at.unwrap_or(now) + drain.duration).max();
         // An announcement is needed only if some balancer is still being told "ready".
         if drains.iter().any(|drain| drain.began_at.is_none()) {
-            self.drained_at = until;
+            self.drain_ends_at = until;
         }
         until.is_none_or(|until| now >= until)
     }
@@ -147,14 +147,14 @@ impl Ready {
     /// Whether k3s may be stopped: balancers have sent their connections elsewhere, or there are none. The
     /// first call announces it.
     pub fn may_stop(&self) -> bool {
-        self.state().may_stop(clock::now())
+        self.state().request_stop(clock::now())
     }
 
     /// Records that k3s was stopped and will start again.
     pub fn record_k3s_stop(&self) {
         let mut state = self.state();
         state.is_api_ready = Some(false);
-        state.drained_at = None;
+        state.drain_ends_at = None;
         if state.web == Some(WebTraffic::Accepted) {
             state.set_web(WebTraffic::Refused, clock::now());
         }
@@ -162,12 +162,12 @@ impl Ready {
 
     /// The response to a balancer. `None` if the request is for something else, or if nothing is known yet.
     pub fn answer<T>(&self, request: &Request<T>) -> Option<Response<Body>> {
-        if request.uri().path() != PATH || !CHECK_METHODS.contains(request.method()) {
-            return None;
-        }
+        let is_check = request.uri().path() == PATH && CHECK_METHODS.contains(request.method());
         let now = clock::now();
         let mut state = self.state();
-        state.is_api_ready?;
+        if !is_check || state.is_api_ready.is_none() {
+            return None;
+        }
         match request.uri().query() {
             Some(BY_MUSTER) => state.muster_checked_at = Some(now),
             Some(LOOKS_ONLY) => {}
@@ -180,9 +180,10 @@ impl Ready {
     /// else. Only ports 80 and 443 are tried, so that nobody can use this to scan ports behind a firewall.
     pub fn answer_for_web<T>(&self, request: &Request<T>, node_address: IpAddr) -> Option<PendingResponse> {
         let port = request.uri().path().strip_prefix(PATH)?.strip_prefix('/')?.parse().ok()?;
-        let is_check = WEB_PORTS.contains(&port) && CHECK_METHODS.contains(request.method());
-
-        is_check.then(|| self.check_web_port(SocketAddr::new(node_address, port)))
+        if !WEB_PORTS.contains(&port) || !CHECK_METHODS.contains(request.method()) {
+            return None;
+        }
+        Some(self.check_web_port(SocketAddr::new(node_address, port)))
     }
 
     fn check_web_port(&self, at: SocketAddr) -> PendingResponse {
@@ -223,10 +224,10 @@ mod tests {
                 ..ReadyState::default()
             };
             assert!(state.is_ready(at(100)));
-            assert_eq!(state.may_stop(at(100)), seconds == 0);
+            assert_eq!(state.request_stop(at(100)), seconds == 0);
             assert_eq!(state.is_ready(at(100)), seconds == 0);
-            assert!(seconds == 0 || !state.may_stop(at(100 + seconds - 1)));
-            assert!(state.may_stop(at(100 + seconds)));
+            assert!(seconds == 0 || !state.request_stop(at(100 + seconds - 1)));
+            assert!(state.request_stop(at(100 + seconds)));
         }
     }
 
@@ -234,11 +235,11 @@ mod tests {
     fn a_server_that_does_not_stop_after_all_takes_requests_again() {
         let mut state =
             ReadyState { is_api_ready: Some(true), muster_checked_at: Some(at(99)), ..ReadyState::default() };
-        assert!(!state.may_stop(at(100)));
+        assert!(!state.request_stop(at(100)));
         assert!(!state.is_ready(at(133)));
         assert!(state.is_ready(at(134)));
         state.muster_checked_at = Some(at(140));
-        assert!(!state.may_stop(at(141)), "its next wish begins anew");
+        assert!(!state.request_stop(at(141)), "its next wish begins anew");
         assert!(!state.is_ready(at(141)));
     }
 
@@ -252,7 +253,7 @@ mod tests {
             ..ReadyState::default()
         };
         assert!(!state.is_ready(at(100)));
-        assert!(!state.may_stop(at(111)) && state.may_stop(at(112)));
+        assert!(!state.request_stop(at(111)) && state.request_stop(at(112)));
     }
 
     #[test]
@@ -262,7 +263,7 @@ mod tests {
             others_checked_at: Some(at(99)),
             ..ReadyState::default()
         };
-        assert!(state.may_stop(at(100)));
+        assert!(state.request_stop(at(100)));
     }
 
     #[test]
@@ -277,14 +278,14 @@ mod tests {
 
         let mut state = agent(WebTraffic::Accepted, 0);
         assert!(state.takes_web_traffic(at(100)));
-        assert!(!state.may_stop(at(100)) && !state.takes_web_traffic(at(100)));
-        assert!(!state.may_stop(at(111)) && state.may_stop(at(112)));
+        assert!(!state.request_stop(at(100)) && !state.takes_web_traffic(at(100)));
+        assert!(!state.request_stop(at(111)) && state.request_stop(at(112)));
 
         let mut state = agent(WebTraffic::Refused, 95);
-        assert!(!state.may_stop(at(106)) && state.may_stop(at(107)));
+        assert!(!state.request_stop(at(106)) && state.request_stop(at(107)));
 
         let mut state = agent(WebTraffic::Needed, 0);
-        assert!(state.may_stop(at(100)) && state.takes_web_traffic(at(100)));
+        assert!(state.request_stop(at(100)) && state.takes_web_traffic(at(100)));
     }
 
     #[tokio::test]

@@ -19,6 +19,7 @@ use crate::features::address::{fallback, leftover};
 const READYZ_URL: &str = "https://127.0.0.1:6443/readyz";
 /// How long an API may take to answer.
 const API_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_ANSWER_BYTES: usize = 4_096;
 
 #[derive(Subcommand)]
 pub(super) enum AddressCommand {
@@ -47,7 +48,13 @@ pub(super) enum Balancer {
 }
 
 pub(super) fn address(ctx: &Invocation, command: &AddressCommand) -> anyhow::Result<u8> {
-    let AddressCommand::Config { balancer: Balancer::Haproxy } = command else { return check(ctx) };
+    match command {
+        AddressCommand::Config { balancer: Balancer::Haproxy } => print_haproxy_config(ctx),
+        AddressCommand::Check => check(ctx),
+    }
+}
+
+fn print_haproxy_config(ctx: &Invocation) -> anyhow::Result<u8> {
     let gossip_port = ctx.settings()?.gossip_port;
     let status = ctx.status()?;
     let servers = list_servers(&status);
@@ -84,10 +91,9 @@ fn list_servers(status: &Status) -> BTreeMap<&str, IpAddr> {
 
 /// `muster address check`. The request has no client certificate, so 401 and 403 also prove that an API answers.
 fn check(ctx: &Invocation) -> anyhow::Result<u8> {
-    let run_dir = ctx.run_dir();
-    ensure!(!is_elsewhere(&run_dir), "another machine has the floating address");
+    ensure!(!is_elsewhere(&ctx.run_dir()), "another machine has the floating address");
     let http = Http::new();
-    let request = HttpRequest::anonymous(READYZ_URL, API_TIMEOUT, 4_096);
+    let request = HttpRequest::anonymous(READYZ_URL, API_TIMEOUT, MAX_ANSWER_BYTES);
     match runtime()?.block_on(http.get(&request)) {
         Ok(answer) if matches!(answer.status, 200 | 401 | 403) => Ok(DONE),
         Ok(answer) => {

@@ -17,7 +17,7 @@ use muster_client::cli::{DONE, FAILED, print_json, read_ledger_in, runtime};
 use muster_core::backup::StoreContents;
 use muster_core::config::{K3sSettings, Settings};
 use muster_core::decide::cluster_of;
-use muster_core::types::{Known, Rule, Why, brief, columns, counted, format_duration};
+use muster_core::types::{Known, Rule, Why, brief, columns, counted, format_duration, try_yes};
 use muster_k3s::backup::drill::DrillResult;
 use muster_k3s::backup::rehearsal::Rehearsal;
 use muster_k3s::backup::store::Store;
@@ -188,16 +188,13 @@ fn note(settings: &Settings) -> anyhow::Result<u8> {
     let certificate = certificate.context("this machine is in no cluster yet: see muster why")?;
     let database = muster_database::database_address(datastore)?;
     let noted = runtime()?.block_on(async {
+        let found =
+            try_yes!(muster_database::inspect(&database, Passwords::of(settings).server.expose()).await);
         // Never write into a database that belongs to another cluster.
-        match muster_database::inspect(&database, Passwords::of(settings).server.expose()).await {
-            Known::Unknown(unread) => Known::Unknown(unread),
-            Known::Yes(found)
-                if found.cluster.as_deref().is_some_and(|uid| cluster_of(uid) == certificate.cluster_id) =>
-            {
-                muster_database::record_backup_time(&database, clock::wall_seconds()).await
-            }
-            Known::Yes(_) | Known::Absent => Known::Absent,
+        if found.cluster.as_deref().is_none_or(|uid| cluster_of(uid) != certificate.cluster_id) {
+            return Known::Absent;
         }
+        muster_database::record_backup_time(&database, clock::wall_seconds()).await
     });
     match noted {
         Known::Yes(()) => {
@@ -210,7 +207,7 @@ fn note(settings: &Settings) -> anyhow::Result<u8> {
 }
 
 /// The warning to print if k3s's data directory was replaced while etcd still has the old files open.
-fn warn_of_replaced_data(reasons: &[Why]) -> Option<&'static str> {
+fn warning_if_data_replaced(reasons: &[Why]) -> Option<&'static str> {
     reasons.iter().any(|why| why.rule == Rule::DataReplaced).then_some(
         "k3s's data directory was replaced while k3s ran. With a k3s older than v1.36.3, this backup may lack the newest \
          writes, or fail after 10 minutes. There, save your objects with kubectl get before k3s restarts.",
@@ -225,7 +222,7 @@ fn make_backup(ctx: &Invocation, settings: &Settings, reason: Reason) -> anyhow:
     let record = read_ledger_in(&settings.state_dir)?;
     let certificate = record.certificate.context("this machine is in no cluster yet: see muster why")?;
     let status = ctx.status()?;
-    if let Some(warning) = warn_of_replaced_data(&status.why) {
+    if let Some(warning) = warning_if_data_replaced(&status.why) {
         eprintln!("muster: {warning}");
     }
     let maker = BackupMaker::new(settings, &status.node.name).context(WORKER_REFUSAL)?;
@@ -238,7 +235,7 @@ fn make_backup(ctx: &Invocation, settings: &Settings, reason: Reason) -> anyhow:
 
 fn make_now(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
     let about = make_manual_backup(ctx, settings)?;
-    let (_, manifest) = LocalBackup::get(ctx, settings, &about.id)?.open(None)?;
+    let (_, manifest) = LocalBackup::get(ctx, settings, &about.id)?.open(/* unpack into */ None)?;
     if ctx.json {
         print_json(&MadeBackup { about: &about, local_claims: &manifest.local_claims })?;
         return Ok(DONE);
@@ -268,11 +265,10 @@ fn list(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
     let found = BackupDir::new(&settings.state_dir).list().into_result()?.unwrap_or_default();
     let status = ctx.status().ok();
     let own_ids = found.iter().map(|(about, _)| about.id.clone()).collect();
-    let copies = status
-        .as_ref()
-        .map(|status| Copies::collect(settings, status, own_ids))
-        .transpose()?
-        .unwrap_or_default();
+    let copies = match &status {
+        Some(status) => Copies::collect(settings, status, own_ids)?,
+        None => Copies::default(),
+    };
     let newest = status.and_then(|status| status.backup);
     let rows = found.iter().rev().map(|(about, bytes)| BackupRow {
         about,
@@ -302,10 +298,8 @@ fn list(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
         print!("{}", columns(&std::iter::once(head).chain(cells).collect::<Vec<_>>()));
     }
     if !copies.unknown.is_empty() {
-        println!(
-            "These machines did not report their backups, and may have more copies: {}.",
-            copies.unknown.join(", ")
-        );
+        let names = copies.unknown.join(", ");
+        println!("These machines did not report their backups, and may have more copies: {names}.");
     }
     if let Some(other) = newest.filter(|newest| rows.iter().all(|row| row.about.id != newest.id)) {
         println!("The newest is {}, on {}. muster backup get fetches it.", other.id, other.on.join(", "));
@@ -329,12 +323,13 @@ fn list_store(store: &Store) -> anyhow::Result<()> {
         return Ok(());
     }
 
-    let contents = read_contents(store, None);
+    let contents = read_contents(store, /* named backup */ None);
     let latest = match &contents {
         Ok(contents) => contents.find_latest().map_err(|ambiguity| ambiguity.to_string()),
         Err(error) => Err(format!("{error:#}")),
     };
-    let is_foreign = |id: &str| contents.iter().flat_map(|all| &all.foreign).any(|backup| backup.id == id);
+    let is_foreign =
+        |id: &str| contents.as_ref().is_ok_and(|all| all.foreign.iter().any(|backup| backup.id == id));
 
     println!("In the bucket: {}", counted(all.len(), "backup"));
     for backup in all.iter().rev() {
@@ -382,11 +377,9 @@ fn print_omitted(manifest: &Manifest) {
     for (path, cause) in manifest.omitted.iter().take(SHOWN) {
         println!("It lacks {}: {}.", brief(path), brief(cause));
     }
-    if manifest.omitted.len() > SHOWN {
-        println!(
-            "It lacks {} files in all. For the list: muster backup show ID --output json",
-            manifest.omitted.len()
-        );
+    let total = manifest.omitted.len();
+    if total > SHOWN {
+        println!("It lacks {total} files in all. For the list: muster backup show ID --output json");
     }
     volumes::print_local_claims(manifest);
 }
@@ -454,7 +447,7 @@ pub(super) fn rehearse(ctx: &Invocation, settings: &Settings, rehearsal: &Rehear
         let baseline = ctx.load().map(|loaded| Rehearsal::of(&loaded.settings, &loaded.revision))?;
         runtime()?.block_on(drill::rehearse(settings, &finder, &id, init.as_ref(), [rehearsal, &baseline]))
     };
-    // `Ok` holds the failure that the change caused, if any. Without a start of k3s, only names were checked.
+    // `Ok(Some)` holds a failure that the change has caused. `Err` means that the rehearsal could not run.
     match try_rehearsal() {
         Ok(None) if !rehearsal.can_work_in_sandbox() => {
             println!("k3s knows the names of the control plane's arguments.")
@@ -551,7 +544,7 @@ mod tests {
     #[test]
     fn a_backup_of_replaced_data_begins_with_a_warning() {
         let reasons = [Why::new(Rule::Serving, "", ""), Why::new(Rule::DataReplaced, "", "")];
-        assert!(warn_of_replaced_data(&reasons).is_some_and(|warning| warning.contains("kubectl get")));
-        assert_eq!(warn_of_replaced_data(&reasons[..1]), None);
+        assert!(warning_if_data_replaced(&reasons).is_some_and(|warning| warning.contains("kubectl get")));
+        assert_eq!(warning_if_data_replaced(&reasons[..1]), None);
     }
 }

@@ -2,7 +2,7 @@
 
 use muster_client::cli::context::{Invocation, is_root};
 use muster_client::cli::{DONE, FAILED, print_json, terminal};
-use muster_config::{Env, table};
+use muster_config::{Env, Loaded, table};
 use muster_core::config::{FoundingMode, Settings};
 use muster_core::gossip::WantedRole;
 use muster_core::k3s::K3sRole;
@@ -49,69 +49,104 @@ pub(super) fn show(ctx: &Invocation, verbose: bool) -> anyhow::Result<u8> {
     Ok(FAILED)
 }
 
+/// What `muster config check` has found. Faults fail the check, and remarks are only advice.
+#[derive(Default)]
+struct Findings {
+    /// The main settings, in one line.
+    summary: String,
+    config_faults: Vec<String>,
+    host_faults: Vec<String>,
+    remarks: Vec<String>,
+}
+
 /// `muster config check`: prints each fault of the configuration or the host on one line, and fails if there is
-/// any. Remarks are only advice. It also runs at a machine's first boot, when Muster's service may not be up yet.
+/// any. It also runs at a machine's first boot, when Muster's service may not be up yet.
 pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     let root = std::path::Path::new("/");
     let env = Env::of_command();
-    let mut remarks = Vec::new();
-    let (problems, summary, settings): (Vec<String>, _, _) = match load(root, &env, &ctx.flags) {
+    let mut findings = Findings::default();
+    let settings = match load(root, &env, &ctx.flags) {
         Ok(loaded) => {
-            let settings = loaded.settings;
-            let summary = format!(
-                "cluster = {}, servers = {}, {} from {}",
-                settings.cluster,
-                settings.servers,
-                if settings.token.cluster().is_some() { "token" } else { settings.token.kind() },
-                loaded.token_source
-            );
-            remarks.extend(loaded.permanent_warning.map(|why| format!("{}; {}", why.detail, why.next)));
-            remarks.extend(loaded.notes);
-            remarks.extend(loaded.overridden.into_iter().map(|line| line.text));
-            let insecure_files = loaded.insecure_files.iter();
-            remarks.extend(insecure_files.map(|(what, command)| format!("{what}. Run: {command}")));
-            remarks.extend(warn_of_undated_token(&settings));
-            remarks.extend(warn_of_unnamed_founder(&settings));
-            remarks.extend(warn_of_unpinned_checksum(&settings));
-            (Vec::new(), summary, Some(settings))
+            findings.summary = summarize(&loaded);
+            findings.remarks = list_config_remarks(&loaded);
+            Some(loaded.settings)
         }
         // Only the token is missing, which is no fault on a single machine.
         Err(errors) if errors.path_for_generated_token().is_some() => {
-            let summary = "one machine, which will make a token of its own".to_owned();
-            (Vec::new(), summary, load_without_token(root, &env, &ctx.flags).ok())
+            findings.summary = "one machine, which will make a token of its own".to_owned();
+            load_without_token(root, &env, &ctx.flags).ok()
         }
-        Err(errors) => (errors.lines(), String::new(), None),
+        Err(errors) => {
+            findings.config_faults = errors.lines();
+            None
+        }
     };
-    // Check this machine against the settings, unless `--config-dir` points to another machine's configuration.
-    let local_settings = if ctx.flags.config_dir.is_none() { settings } else { None };
-    let unreadable: Vec<Why> = local_settings
-        .iter()
-        .flat_map(|local_settings| unreadable::list_warnings(&Paths::of(local_settings)))
-        .collect();
-    // Unreadable files are a fault only for root, because an ordinary user may simply lack the permission.
-    let unreadable = if is_root() { unreadable } else { Vec::new() };
-    let address_errors = local_settings.iter().filter_map(|local_settings| {
-        check_floating_address(local_settings, &Paths::of(local_settings), None).err()
-    });
-    let address_errors: Vec<String> = address_errors.map(|cause| cause.to_string()).collect();
-    let k3s_conflict = local_settings.as_ref().and_then(find_k3s_conflict);
-    if k3s_conflict.is_none() {
-        remarks.extend(local_settings.iter().flat_map(list_ineffective_settings));
+
+    // `--config-dir` points to another machine's configuration, which says nothing about this host.
+    if let Some(settings) = &settings
+        && ctx.flags.config_dir.is_none()
+    {
+        check_host(ctx, settings, &mut findings);
     }
-    let obstacles =
-        local_settings.map(|settings| find_start_obstacles(&super::host::wanted_here(ctx, &settings)));
-    let Obstacles { permanent: mut host_faults, others } = obstacles.unwrap_or_default();
-    remarks.extend(others.iter().map(|why| format!("k3s cannot start yet: {}; {}", why.detail, why.next)));
+    report(ctx, &findings)
+}
+
+fn summarize(loaded: &Loaded) -> String {
+    let Settings { cluster, servers, token, .. } = &loaded.settings;
+    let token_kind = if token.cluster().is_some() { "token" } else { token.kind() };
+    format!("cluster = {cluster}, servers = {servers}, {token_kind} from {}", loaded.token_source)
+}
+
+fn list_config_remarks(loaded: &Loaded) -> Vec<String> {
+    let mut remarks = Vec::new();
+    if let Some(why) = &loaded.permanent_warning {
+        remarks.push(format!("{}; {}", why.detail, why.next));
+    }
+    remarks.extend_from_slice(&loaded.notes);
+    remarks.extend(loaded.overridden.iter().map(|line| line.text.clone()));
+    remarks.extend(loaded.insecure_files.iter().map(|(what, command)| format!("{what}. Run: {command}")));
+    remarks.extend(warn_of_undated_token(&loaded.settings));
+    remarks.extend(warn_of_unnamed_founder(&loaded.settings));
+    remarks.extend(warn_of_unpinned_checksum(&loaded.settings));
+    remarks
+}
+
+/// Checks this machine and its k3s files against the settings, and adds the results to `findings`.
+fn check_host(ctx: &Invocation, settings: &Settings, findings: &mut Findings) {
+    let paths = Paths::of(settings);
+    // Unreadable files are a fault only for root, because an ordinary user may simply lack the permission.
+    let unreadable: Vec<Why> = if is_root() { unreadable::list_warnings(&paths) } else { Vec::new() };
+    if let Err(cause) = check_floating_address(settings, &paths, /* own */ None) {
+        findings.config_faults.push(cause.to_string());
+    }
+    let k3s_conflict = find_k3s_conflict(settings);
+    if k3s_conflict.is_none() {
+        findings.remarks.extend(list_ineffective_settings(settings));
+    }
+
+    let wanted = super::host::wanted_here(ctx, settings);
+    let Obstacles { permanent: mut faults, others: transient } = find_start_obstacles(&wanted);
+    for why in transient {
+        findings.remarks.push(format!("k3s cannot start yet: {}; {}", why.detail, why.next));
+    }
     // A file that cannot be read may also be reported as the conflict, so the duplicate is dropped.
-    host_faults.extend(k3s_conflict.filter(|why| unreadable.iter().all(|other| other.detail != why.detail)));
-    host_faults.extend(unreadable);
-    let host_faults: Vec<String> =
-        host_faults.iter().map(|why| format!("{}: {}; {}", why.rule, why.detail, why.next)).collect();
-    let problems = [problems, address_errors].concat();
-    let is_valid = problems.is_empty() && host_faults.is_empty();
+    if let Some(conflict) = k3s_conflict
+        && unreadable.iter().all(|why| why.detail != conflict.detail)
+    {
+        faults.push(conflict);
+    }
+    faults.extend(unreadable);
+    findings.host_faults =
+        faults.iter().map(|why| format!("{}: {}; {}", why.rule, why.detail, why.next)).collect();
+}
+
+/// Prints the findings, and returns the exit code.
+fn report(ctx: &Invocation, findings: &Findings) -> anyhow::Result<u8> {
+    let Findings { summary, config_faults, host_faults, remarks } = findings;
+    let is_valid = config_faults.is_empty() && host_faults.is_empty();
     if ctx.json {
-        let all: Vec<&String> = problems.iter().chain(&host_faults).collect();
-        let mut document = serde_json::json!({ "holds": is_valid, "problems": all });
+        let faults: Vec<&String> = config_faults.iter().chain(host_faults).collect();
+        let mut document = serde_json::json!({ "holds": is_valid, "problems": faults });
         if !remarks.is_empty() {
             document["remarks"] = remarks.clone().into();
         }
@@ -120,15 +155,15 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
         if is_valid {
             println!("the configuration is right: {summary}");
         }
-        for remark in &remarks {
+        for remark in remarks {
             paragraph!("remark: {remark}");
         }
     }
-    for problem in &problems {
-        eprintln!("muster: configuration-refused: {problem}");
+    for fault in config_faults {
+        eprintln!("muster: configuration-refused: {fault}");
     }
-    for problem in &host_faults {
-        eprintln!("muster: {problem}");
+    for fault in host_faults {
+        eprintln!("muster: {fault}");
     }
     Ok(if is_valid { DONE } else { FAILED })
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{anyhow, bail};
 use muster_client::cli::context::{Invocation, is_root};
 use muster_client::cli::{AGENT_ONLY, DONE, FAILED, NEITHER, print_json, runtime, status, terminal};
-use muster_config::{ConfigError, Env};
+use muster_config::{ConfigError, Env, ShownSetting};
 use muster_core::config::Settings;
 use muster_core::ledger::Data;
 use muster_core::types::{Known, chain};
@@ -137,54 +137,74 @@ impl K3sState {
 
 const NO_ADDRESS_ADVICE: &str = "set interface or node-ip in the configuration, or give the machine the address; Muster looks again by itself";
 
+/// What `muster doctor` derives from the settings, or assumes if they are invalid.
+struct DoctorInput {
+    /// The wanted state of the host. It also carries the findings that the diagnosis cannot read from the host itself.
+    wanted: HostRequirements,
+    data_dir: PathBuf,
+    state_dir: PathBuf,
+    /// The node's address, or the reason why it has none.
+    address: String,
+}
+
+impl DoctorInput {
+    fn from_settings(ctx: &Invocation, settings: Settings, origins: &[ShownSetting]) -> Self {
+        let mut wanted = wanted_here(ctx, &settings);
+        if wanted.k3s_runs {
+            wanted.missing_reserve =
+                memory_reserve::find_missing(&Paths::of(&settings), settings.host.reserves_memory);
+        }
+        wanted.servers_and_founders = Some((settings.servers, settings.founders));
+        wanted.lacks_fast_failover = settings.healing.fast_failover.is_none()
+            && ctx.status().is_ok_and(|status| status.fast_failover == Some(false));
+
+        let address = match node_address(&settings) {
+            Ok(choice) => {
+                let description = choice.to_string();
+                wanted.floating_address_conflict = find_foreign_holder(&settings, choice.ip);
+                wanted.interface = Some(choice.interface);
+                description
+            }
+            Err(error) => {
+                // A missing default route is left out, because the diagnosis reports it in a row of its own.
+                wanted.no_address = (error != AddressError::NoRoute)
+                    .then(|| (append_setting_origins(&error.to_string(), origins), NO_ADDRESS_ADVICE));
+                format!("none: {error}")
+            }
+        };
+        Self { wanted, data_dir: settings.k3s.data_dir, state_dir: settings.state_dir, address }
+    }
+
+    fn from_defaults(ctx: &Invocation) -> Self {
+        let state_dir = ctx.state_dir();
+        let wanted = HostRequirements {
+            k3s_runs: has_k3s_data(&state_dir),
+            k3s_version: status::k3s_release(ctx).unwrap_or_default(),
+            unprivileged: !is_root(),
+            ..HostRequirements::default()
+        };
+        let address = "not chosen: the configuration has an error".to_owned();
+        Self { wanted, data_dir: PathBuf::from("/var/lib/rancher/k3s"), state_dir, address }
+    }
+}
+
 pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> anyhow::Result<u8> {
     let root = Path::new(LIVE_ROOT);
     let env = Env::of_process();
-    let loaded = load(root, &env, &ctx.flags);
-    let shown = loaded.as_ref().map_or_else(|errors| &errors.shown, |loaded| &loaded.shown).clone();
-    // A missing token is no error on a machine without any Muster settings, which gets it from `muster up` or an
-    // invitation. Nor is it an error on a single machine (`path_for_generated_token`), which makes its own.
-    let is_fresh = loaded.as_ref().is_err_and(|errors| errors.lacks_only_token()) && ctx.is_on_workstation();
-    let errors = loaded.err().filter(|errors| errors.path_for_generated_token().is_none() && !is_fresh);
-    // Besides the wanted state, `wanted` carries the findings that the diagnosis cannot read from the host itself.
-    let (mut wanted, data_dir, state_dir, address) = match load_without_token(root, &env, &ctx.flags) {
-        Ok(settings) => {
-            let mut wanted = wanted_here(ctx, &settings);
-            if wanted.k3s_runs {
-                wanted.missing_reserve =
-                    memory_reserve::find_missing(&Paths::of(&settings), settings.host.reserves_memory);
-            }
-            wanted.servers_and_founders = Some((settings.servers, settings.founders));
-            wanted.lacks_fast_failover = settings.healing.fast_failover.is_none()
-                && ctx.status().is_ok_and(|status| status.fast_failover == Some(false));
-            let address = match node_address(&settings) {
-                Ok(choice) => {
-                    let description = choice.to_string();
-                    wanted.floating_address_conflict = find_foreign_holder(&settings, choice.ip);
-                    wanted.interface = Some(choice.interface);
-                    description
-                }
-                Err(error) => {
-                    // A missing default route is left out, because the diagnosis reports it in a row of its own.
-                    wanted.no_address = (error != AddressError::NoRoute)
-                        .then(|| (append_setting_origins(&error.to_string(), &shown), NO_ADDRESS_ADVICE));
-                    format!("none: {error}")
-                }
-            };
-            (wanted, settings.k3s.data_dir, settings.state_dir, address)
-        }
-        Err(_) => {
-            let state_dir = ctx.state_dir();
-            let wanted = HostRequirements {
-                k3s_runs: has_k3s_data(&state_dir),
-                k3s_version: status::k3s_release(ctx).unwrap_or_default(),
-                unprivileged: !is_root(),
-                ..HostRequirements::default()
-            };
-            let address = "not chosen: the configuration has an error".to_owned();
-            (wanted, PathBuf::from("/var/lib/rancher/k3s"), state_dir, address)
-        }
+    let (origins, errors) = match load(root, &env, &ctx.flags) {
+        Ok(loaded) => (loaded.shown, None),
+        // A machine without any Muster settings gets its token later, from `muster up` or an invitation.
+        Err(errors) if errors.lacks_only_token() && ctx.is_on_workstation() => (errors.shown, None),
+        // A single machine makes its own token.
+        Err(errors) if errors.path_for_generated_token().is_some() => (errors.shown, None),
+        Err(errors) => (errors.shown.clone(), Some(errors)),
     };
+    let input = match load_without_token(root, &env, &ctx.flags) {
+        Ok(settings) => DoctorInput::from_settings(ctx, settings, &origins),
+        Err(_) => DoctorInput::from_defaults(ctx),
+    };
+    let DoctorInput { mut wanted, data_dir, state_dir, address } = input;
+
     wanted.misconfigured = errors.map(|errors| {
         let lacks_only_token =
             errors.problems.iter().all(|problem| lacks_token(problem, wanted.unprivileged));
@@ -193,6 +213,7 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
     (wanted.duplicate_identifiers, wanted.voters) = status::host_warnings(ctx);
     let old_data = discarded::sum(&data_dir).ok().filter(muster_core::status::Discarded::is_large);
     wanted.discarded_data_size = old_data.map(|data| discarded::describe_totals(data.count, data.bytes));
+
     let mut facts = read_facts(root, &wanted);
     // Find the processes that use the ports of k3s, its local API (6444) and the ingress.
     let ports: Vec<u16> = muster_host::PEER_PORTS.into_iter().chain([6444, 80, 443]).collect();
@@ -206,6 +227,7 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
         });
     }
     facts.examined = Some(examined);
+
     let diagnosis = muster_host::diagnose(&facts, &wanted, address);
     ctx.print(&diagnosis, || muster_host::render_diagnosis(&diagnosis, verbose))?;
     // The diagnosis is undecided if it depends on facts that only root can read.
@@ -279,10 +301,8 @@ fn resolve_root(root: &Path) -> anyhow::Result<PathBuf> {
     let real = root
         .canonicalize()
         .map_err(|error| anyhow!("there is no image at {}: {error}. Nothing was changed", root.display()))?;
-    if fs::any_there(["etc", "usr"].map(|part| fs::known_directory(&real.join(part))))
-        .into_result()?
-        .is_none()
-    {
+    let system_dirs = fs::any_there(["etc", "usr"].map(|part| fs::known_directory(&real.join(part))));
+    if system_dirs.into_result()?.is_none() {
         bail!("there is no system in {}: is the image mounted? Nothing was changed", root.display());
     }
     Ok(real)
@@ -302,9 +322,7 @@ fn load_wanted(ctx: &Invocation, root: &Path) -> anyhow::Result<(HostRequirement
     let wanted = if root == Path::new(LIVE_ROOT) {
         wanted_here(ctx, &settings)
     } else {
-        let k3s_runs = false;
-        let muster_runs = true;
-        HostRequirements::of(&settings, k3s_runs, muster_runs)
+        HostRequirements::of(&settings, /* k3s_runs */ false, /* muster_runs */ true)
     };
     Ok((wanted, settings.state_dir))
 }
@@ -312,8 +330,8 @@ fn load_wanted(ctx: &Invocation, root: &Path) -> anyhow::Result<(HostRequirement
 /// The wanted state of this machine, for the release that runs here or will be installed. Every command
 /// that judges the machine starts from it.
 pub(super) fn wanted_here(ctx: &Invocation, settings: &Settings) -> HostRequirements {
-    let muster_runs = true;
-    let wanted = HostRequirements::of(settings, has_k3s_data(&settings.state_dir), muster_runs);
+    let wanted =
+        HostRequirements::of(settings, has_k3s_data(&settings.state_dir), /* muster_runs */ true);
     // Once a cluster is known, its servers decide the release, and Muster's status reports it.
     let reported = if wanted.knows_cluster || wanted.k3s_runs { status::k3s_release(ctx) } else { None };
     let to_install = || Some(runtime().ok()?.block_on(muster_host::release_to_install(&settings.k3s)));

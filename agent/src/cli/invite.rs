@@ -99,26 +99,25 @@ fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
         files,
         adopt_arguments,
     });
-    muster_client::cli::output::hide_from_other_users();
-    print!("{}", *if args.cloud_init { wrap_invitation(&script) } else { script });
+    output::hide_from_other_users();
+    let invitation = if args.cloud_init { wrap_invitation(&script) } else { script };
+    print!("{}", *invitation);
     if let Some(cause) = output::flush_and_find_error() {
         eprintln!("muster: cannot write the invitation: {cause}");
         return Ok(FAILED);
     }
     let live_count = servers.len();
     let wanted_count = settings.servers;
-    match () {
-        () if status.only_watches() => {
-            eprintln!("A machine of this cluster keeps its role. A new one waits for the take-over.")
-        }
-        () if args.worker => eprintln!("The new machine becomes an agent, with the worker token only."),
-        () if live_count < wanted_count => {
-            eprintln!("The new machine becomes a server: the cluster has {live_count} of {wanted_count}.")
-        }
-        () if wanted_count == 1 => {
-            eprintln!("The new machine becomes an agent. For three servers, first: muster up --servers 3")
-        }
-        () => eprintln!("The new machine becomes an agent. If a server dies, it can take its place."),
+    if status.only_watches() {
+        eprintln!("A machine of this cluster keeps its role. A new one waits for the take-over.");
+    } else if args.worker {
+        eprintln!("The new machine becomes an agent, with the worker token only.");
+    } else if live_count < wanted_count {
+        eprintln!("The new machine becomes a server: the cluster has {live_count} of {wanted_count}.");
+    } else if wanted_count == 1 {
+        eprintln!("The new machine becomes an agent. For three servers, first: muster up --servers 3");
+    } else {
+        eprintln!("The new machine becomes an agent. If a server dies, it can take its place.");
     }
     Ok(DONE)
 }
@@ -128,7 +127,8 @@ fn select_for_new_machine(mut settings: Vec<ExplicitSetting>, worker: bool) -> V
     // `interface` is copied, so that a machine without that interface stops instead of using another network.
     settings.retain(|setting| !setting.is_per_machine() || setting.key == "interface");
     for table in settings.iter_mut().filter(|setting| setting.key.ends_with("-config")) {
-        [&mut table.value, &mut table.masked].into_iter().for_each(remove_machine_flags);
+        remove_machine_flags(&mut table.value);
+        remove_machine_flags(&mut table.masked);
     }
     if worker { keep_for_workers(settings) } else { settings }
 }
@@ -168,19 +168,7 @@ fn files(
         // Turn the dotted key into nested tables.
         *setting.key.split('.').fold(&mut document, |table, name| &mut table[name]) = setting.value.clone();
     }
-    let mut files: Vec<(PathBuf, _)> = Vec::new();
-    for setting in local_settings.iter().chain(&settings_with_revision) {
-        if let Some(path) = setting.file().filter(|path| files.iter().all(|(added, _)| added != path)) {
-            let text = fs::read_text(path)?
-                .with_context(|| format!("{} names {}, which is not there", setting.key, path.display()))?;
-            ensure!(
-                !text.contains('\0'),
-                "{} is not text, and an invitation cannot carry it",
-                path.display()
-            );
-            files.push((path.to_owned(), Zeroizing::new(text)));
-        }
-    }
+    let mut files = read_referenced_files(local_settings.iter().chain(&settings_with_revision))?;
     if let Some(seeds) = document["seeds"].as_array_mut() {
         let new: Vec<Json> =
             servers.iter().map(|at| at.to_string().into()).filter(|seed| !seeds.contains(seed)).collect();
@@ -189,6 +177,24 @@ fn files(
     // The error is dropped, because it could quote a secret.
     let text = toml::to_string(&document).map_err(|_| anyhow!("the settings cannot be written as TOML"))?;
     files.push((CONFIG_FILE.into(), Zeroizing::new(format!("# Written by muster invite.\n{text}"))));
+    Ok(files)
+}
+
+/// The path and the text of every file that one of the settings names, each file once.
+fn read_referenced_files<'a>(
+    settings: impl Iterator<Item = &'a ExplicitSetting>,
+) -> anyhow::Result<Vec<(PathBuf, Zeroizing<String>)>> {
+    let mut files: Vec<(PathBuf, _)> = Vec::new();
+    for setting in settings {
+        let Some(path) = setting.file() else { continue };
+        if files.iter().any(|(added, _)| added == path) {
+            continue;
+        }
+        let text = fs::read_text(path)?
+            .with_context(|| format!("{} names {}, which is not there", setting.key, path.display()))?;
+        ensure!(!text.contains('\0'), "{} is not text, and an invitation cannot carry it", path.display());
+        files.push((path.to_owned(), Zeroizing::new(text)));
+    }
     Ok(files)
 }
 

@@ -117,8 +117,10 @@ pub fn main() -> ExitCode {
     }
     let is_service = parsed.as_ref().is_ok_and(|cli| cli.command.is_run_by_service());
 
+    let env = Env::of_process();
     // `MUSTER_SSH` must not send a service's command to another machine.
-    if let Some(code) = ssh::run_if_asked(Env::of_process().ssh().filter(|_| !is_service)) {
+    let ssh_destination = if is_service { None } else { env.ssh() };
+    if let Some(code) = ssh::run_if_asked(ssh_destination) {
         return code;
     }
     parsed.map_or_else(|error| report_usage(&error), execute)

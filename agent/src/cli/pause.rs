@@ -58,8 +58,9 @@ pub(super) fn pause(ctx: &Invocation, args: &PauseArgs) -> anyhow::Result<u8> {
             "Paused for {}: no replacement, planned restart or reboot begins. Backups and the floating address continue.",
             format_duration(args.seconds)
         )];
-        lines
-            .extend(before.paused().map(|old| format!("This replaces an earlier pause ({}).", old.origin())));
+        if let Some(old) = before.paused() {
+            lines.push(format!("This replaces an earlier pause ({}).", old.origin()));
+        }
         // `over_on` lists the servers by whose clocks the pause has already ended.
         if !after.over_on.is_empty() {
             lines.push(format!(
@@ -75,8 +76,8 @@ pub(super) fn pause(ctx: &Invocation, args: &PauseArgs) -> anyhow::Result<u8> {
 pub(super) fn resume(ctx: &Invocation) -> anyhow::Result<u8> {
     let before = server_status(ctx, "muster resume")?;
     // Send the order even if no pause is known here, because an unreachable server may still know of a pause.
-    let (no_reason, zero_seconds) = ("", 0);
-    let Some(after) = order_pause(ctx, &before, no_reason, zero_seconds)? else { return Ok(FAILED) };
+    let after = order_pause(ctx, &before, /* reason */ "", /* seconds */ 0)?;
+    let Some(after) = after else { return Ok(FAILED) };
     report(ctx, &after, || {
         let Some(old) = before.paused() else { return vec!["The cluster is not paused.".to_owned()] };
         let mut lines = vec![format!("The pause has ended ({}).", old.origin())];
@@ -116,12 +117,8 @@ fn order_pause(
         Pause::after(highest_number, clock::wall_seconds(), cluster, &status.node.name, reason, seconds);
 
     let follow = Follow { timeout: Some(DELIVERY_TIMEOUT), prints_receipt: false, ..Follow::default() };
-    let answer = submit_and_follow(
-        ctx,
-        follow,
-        || requests::submit(&state_dir, &order),
-        |status| read_pause(status, &order),
-    )?;
+    let submit = || requests::submit(&state_dir, &order);
+    let answer = submit_and_follow(ctx, follow, submit, |status| read_pause(status, &order))?;
     if answer.code == FAILED {
         return Ok(None);
     }
@@ -140,10 +137,8 @@ fn report(ctx: &Invocation, pause: &StatusPause, lines: impl Fn() -> Vec<String>
         lines().iter().for_each(|line| screen::paragraph(line));
     }
     if !pause.unaware.is_empty() {
-        screen::error(&format!(
-            "{} has not received it yet. See muster why there",
-            format_name_list(&pause.unaware)
-        ));
+        let unaware = format_name_list(&pause.unaware);
+        screen::error(&format!("{unaware} has not received it yet. See muster why there"));
         return Ok(WAITING);
     }
     Ok(DONE)

@@ -26,8 +26,7 @@ use super::{execute, parse, report_usage, support};
 
 /// Serves one request on stdin and stdout. `connection` is `SSH_CONNECTION`, whose last word is the port of sshd.
 pub(super) fn relay(connection: &str) -> ExitCode {
-    let is_read_only = false;
-    serve(connection).unwrap_or_else(|error| exit_code(Err(error), is_read_only))
+    serve(connection).unwrap_or_else(|error| exit_code(Err(error), /* is_read_only */ false))
 }
 
 fn serve(connection: &str) -> anyhow::Result<ExitCode> {
@@ -117,15 +116,24 @@ fn prints_secret(command: &Command) -> bool {
 
 /// The live servers to redirect the client to, ready ones first. `None` if the command should run here instead.
 fn find_other_servers(ctx: &Invocation, command: &Command) -> Option<Vec<IpAddr>> {
-    let status = ctx.status().ok().filter(|status| status.node.role != Role::Server)?;
+    let status = ctx.status().ok()?;
+    if status.node.role == Role::Server {
+        return None;
+    }
     let mut servers: Vec<_> =
         status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server).collect();
     servers.sort_by_key(|server| (!server.serves(), server.unhealthy));
+    let best_server = servers.first()?;
 
     // In an outage, commands that read backups stay here, because this machine may have the only copy of a backup.
-    let reads_backups = matches!(command, Command::Backup(backup) if !matches!(backup, BackupCommand::Now | BackupCommand::Note));
-    let should_redirect = servers.first()?.serves() || !reads_backups;
-    should_redirect.then(|| servers.iter().map(|server| server.address).collect())
+    let reads_backups = match command {
+        Command::Backup(backup) => !matches!(backup, BackupCommand::Now | BackupCommand::Note),
+        _ => false,
+    };
+    if reads_backups && !best_server.serves() {
+        return None;
+    }
+    Some(servers.iter().map(|server| server.address).collect())
 }
 
 /// Runs the command on temporary copies of the workstation's input files, and sends its result file back. The
@@ -150,10 +158,8 @@ fn run_with_files(mut cli: Cli, state_dir: &Path) -> anyhow::Result<ExitCode> {
     }
 
     let Some(result) = find_output_path(&mut cli.command) else {
-        reply(&Reply::Start {
-            only_shows: cli.command.is_read_only(),
-            prints_secret: prints_secret(&cli.command),
-        })?;
+        let only_shows = cli.command.is_read_only();
+        reply(&Reply::Start { only_shows, prints_secret: prints_secret(&cli.command) })?;
         return Ok(execute(cli));
     };
 

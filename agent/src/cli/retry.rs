@@ -39,35 +39,34 @@ pub(super) fn retry(ctx: &Invocation, args: RetryArgs) -> anyhow::Result<u8> {
     }
     effects.iter().copied().for_each(screen::paragraph);
 
-    let steps = effects.iter().map(|effect| Step::new(true, "Forget a failure", *effect)).collect();
+    let steps =
+        effects.iter().map(|effect| Step::new(/* done */ true, "Forget a failure", *effect)).collect();
     ctx.print(&Receipt::from_steps(OrderId::new(OrderKind::Retry, now_unix), steps, None), String::new)?;
     Ok(DONE)
 }
 
 /// Deletes the records of failures that block an action, and returns a message for each on what happens next.
 fn forget(state_dir: &Path, args: RetryArgs, now_unix: i64) -> anyhow::Result<Vec<&'static str>> {
-    // Each row has: whether to delete the record, its file, and the message.
-    let records = [
-        (
-            true,
-            last_good::FAILED_FLAGS_FILE.path(state_dir),
-            "k3s restarts with the settings that failed, in this machine's turn.",
-        ),
-        (
-            explain_daily_limit(&recent_reboots::read(state_dir, now_unix)).is_some(),
-            recent_reboots::FILE.path(state_dir),
-            "This machine's earlier reboots no longer count against the daily limit.",
-        ),
-        (
-            args.skip_workloads,
-            trial::RUNNING_WORKLOADS.path(state_dir),
-            "This machine no longer waits for the workloads that ran before.",
-        ),
-        (args.forget_repairs, REPAIRS.path(state_dir), "This machine's earlier repairs no longer count."),
-    ];
+    let mut records = vec![(
+        last_good::FAILED_FLAGS_FILE.path(state_dir),
+        "k3s restarts with the settings that failed, in this machine's turn.",
+    )];
+    let is_at_daily_limit = explain_daily_limit(&recent_reboots::read(state_dir, now_unix)).is_some();
+    if is_at_daily_limit {
+        let effect = "This machine's earlier reboots no longer count against the daily limit.";
+        records.push((recent_reboots::FILE.path(state_dir), effect));
+    }
+    if args.skip_workloads {
+        let effect = "This machine no longer waits for the workloads that ran before.";
+        records.push((trial::RUNNING_WORKLOADS.path(state_dir), effect));
+    }
+    if args.forget_repairs {
+        records.push((REPAIRS.path(state_dir), "This machine's earlier repairs no longer count."));
+    }
+
     let mut effects = Vec::new();
-    for (should_forget, path, effect) in records {
-        if should_forget && !fs::known_there(&path).is_absent() {
+    for (path, effect) in records {
+        if !fs::known_there(&path).is_absent() {
             fs::remove(&path)?;
             effects.push(effect);
         }

@@ -59,24 +59,23 @@ impl<'a> ServingServer<'a> {
 
     /// Whether the restarts may begin. If they take the API down, that needs `--yes`, and a hint is printed.
     pub(super) fn may_restart(&self, yes: bool, command: &str) -> bool {
-        let may_begin = yes || !self.restart_stops_api();
-        if !may_begin {
-            paragraph!(
-                "With fewer than three running servers, the API is down for some seconds while k3s restarts. Pods keep running."
-            );
-            println!("Nothing was changed. To begin: {command} --yes");
+        if yes || !self.restart_stops_api() {
+            return true;
         }
-        may_begin
+        paragraph!(
+            "With fewer than three running servers, the API is down for some seconds while k3s restarts. Pods keep running."
+        );
+        println!("Nothing was changed. To begin: {command} --yes");
+        false
     }
 
     /// Takes a backup, unless the cluster is in an external database.
     pub(super) fn back_up(&self) -> anyhow::Result<()> {
-        match backup::refusal_if_external(&self.settings) {
-            None => println!(
-                "Backup {} is made and checked.",
-                backup::make_manual_backup(self.ctx, &self.settings)?.id
-            ),
-            Some(_) => println!("The cluster is in an external database: Muster has made no backup of it."),
+        if backup::refusal_if_external(&self.settings).is_some() {
+            println!("The cluster is in an external database: Muster has made no backup of it.");
+        } else {
+            let header = backup::make_manual_backup(self.ctx, &self.settings)?;
+            println!("Backup {} is made and checked.", header.id);
         }
         Ok(())
     }

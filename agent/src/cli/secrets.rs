@@ -85,10 +85,8 @@ fn repair(ctx: &Invocation) -> anyhow::Result<u8> {
             Ok(WAITING)
         }
         Repaired::Fully(copy) => {
-            println!(
-                "No Secret needs this server's key any more. A copy of it, for older backups: {}",
-                copy.display()
-            );
+            let copy = copy.display();
+            println!("No Secret needs this server's key any more. A copy of it, for older backups: {copy}");
             println!(
                 "When every server is done, Muster encrypts all Secrets with one key. To follow it: muster why"
             );

@@ -66,11 +66,8 @@ pub(super) fn follow_until_watched(ctx: &Invocation) -> anyhow::Result<u8> {
             _ => String::new(),
         };
         let steps = vec![Step::new(serves, "Join the running cluster", note)];
-        Receipt::from_steps(
-            OrderId::new(OrderKind::Join, &status.node.name),
-            steps,
-            find_parked_blocker(status),
-        )
+        let id = OrderId::new(OrderKind::Join, &status.node.name);
+        Receipt::from_steps(id, steps, find_parked_blocker(status))
     })?;
 
     if answer.is_done() {

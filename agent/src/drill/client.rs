@@ -75,7 +75,7 @@ pub struct DrillClient {
     paths: Paths,
     /// Addresses of the API, as URLs.
     endpoints: Vec<String>,
-    endpoint: usize,
+    endpoint_index: usize,
     /// The holder that this client writes into the Lease.
     pub holder: String,
     /// The Lease as it was last read, which the next write replaces.
@@ -85,11 +85,11 @@ pub struct DrillClient {
 impl DrillClient {
     /// A client that authenticates with this server's admin certificate.
     pub fn new(paths: &Paths, endpoints: Vec<String>, holder: String) -> Self {
-        Self { paths: paths.clone(), endpoints, endpoint: 0, holder, last_lease: None }
+        Self { paths: paths.clone(), endpoints, endpoint_index: 0, holder, last_lease: None }
     }
 
     fn api<'a>(&self, http: &'a Http) -> anyhow::Result<KubeApi<'a>> {
-        let endpoint = self.endpoints.get(self.endpoint).context("there is no other server")?;
+        let endpoint = self.endpoints.get(self.endpoint_index).context("there is no other server")?;
         let api = KubeApi::through(http, K3sRole::Server, &self.paths, endpoint);
         Ok(api.required("this server has no admin certificate")?)
     }
@@ -174,12 +174,13 @@ impl DrillClient {
         Ok((first, false))
     }
 
+    /// Releases the Lease, if this client holds it.
     pub async fn end(&mut self) {
         if let Ok(Some(seen)) = self.read_lease().await
             && seen.is_held_by(&self.holder)
         {
             // If this fails, the Lease expires.
-            let _ = self.write(Some(&seen), "").await;
+            let _ = self.write(Some(&seen), /* holder */ "").await;
         }
     }
 
@@ -221,7 +222,7 @@ impl DrillClient {
     }
 
     fn switch_endpoint(&mut self) {
-        self.endpoint = (self.endpoint + 1) % self.endpoints.len().max(1);
+        self.endpoint_index = (self.endpoint_index + 1) % self.endpoints.len().max(1);
     }
 }
 

@@ -24,11 +24,8 @@ impl RealWorld {
             }
             Act::PrepareHost => {
                 let k3s_runs = lock(&self.ledger).record().data != Data::None;
-                if self.host.begin(&self.settings, k3s_runs, self.k3s.release()) {
-                    Outcome::Begun
-                } else {
-                    Outcome::AlreadySo
-                }
+                let has_begun = self.host.begin(&self.settings, k3s_runs, self.k3s.release());
+                if has_begun { Outcome::Begun } else { Outcome::AlreadySo }
             }
             Act::FetchK3s => {
                 self.k3s.fetch();
@@ -42,14 +39,12 @@ impl RealWorld {
             Act::AskMembers { address, ca } => {
                 // Use the password whose ID that server gossips, because servers differ during a token rotation.
                 let view = self.peers.view.borrow().clone();
-                let password_id = view
-                    .live()
-                    .find(|claim| claim.address == address)
-                    .and_then(|claim| claim.token.password.as_ref());
-                let peer_passwords = password_id.map_or_else(
-                    || self.k3s.password_history.all().last(),
-                    |id| self.k3s.password_history.by_id(id),
-                );
+                let server = view.live().find(|claim| claim.address == address);
+                let peer_passwords = match server.and_then(|claim| claim.token.password.as_ref()) {
+                    Some(id) => self.k3s.password_history.by_id(id),
+                    // A server that gossips no ID is asked with the oldest password.
+                    None => self.k3s.password_history.all().last(),
+                };
                 let password = &peer_passwords.unwrap_or(&self.k3s.passwords).server;
                 // After a CA rotation, the server presents a successor of `ca`. `permanent` lists the cluster's CAs.
                 let permanent = self.k3s.permanent().filter(|permanent| permanent.is_of(&ca));

@@ -67,27 +67,38 @@ impl RealWorld {
         }
     }
 
+    /// Reads the facts for a tick, and forgets a result that belongs to another step than the pending one.
     pub(super) fn read_adoption(&mut self, record: &Record, request: Option<AdoptRequest>) -> AdoptionSeen {
         let step = record.pending_adoption_step();
         self.adoption_work.take_if(|(worked_step, _)| Some(*worked_step) != step);
-        let obstacle = match (step, record.role().and_then(K3sRole::of)) {
-            (Some(Watching), Some(role)) => Some(self.find_obstacle(record, role)),
-            (Some(Trying(Switch::Service)), Some(role)) => Some(self.difference_after_start(role)),
-            _ => None,
+
+        let obstacle = self.read_obstacle(record);
+        let (wal, sqlite) = match self.k3s.facts() {
+            Some(facts) if step.is_some() => (facts.disk.wal.clone(), facts.disk.sqlite.clone()),
+            _ => (Known::default(), Known::default()),
         };
-        let mut obstacle = obstacle.map_or_else(Known::default, |found| {
-            Known::of_result("k3s's flags", found.map_err(|cause| format!("{cause:#}")))
-                .and_then(|found| found.map_or(Known::Absent, Known::Yes))
-        });
-        if step == Some(Watching) && obstacle.is_absent() && sqlite::lacks_snapshot(&self.k3s.paths) {
-            obstacle = Known::unknown("etcd's first snapshot", "Muster is making etcd write it");
-        }
-        let disk = if step.is_some() { self.k3s.facts().map(|facts| &facts.disk) } else { None };
-        let (wal, sqlite) = disk.map(|disk| (disk.wal.clone(), disk.sqlite.clone())).unwrap_or_default();
         let last_result = self.adoption_work.as_ref().map(|(_, result)| result.clone());
         let is_migrating = step == Some(Trying(Switch::Datastore));
         let sqlite_mib = if is_migrating { sqlite::size_in_mib(&self.k3s.paths).unwrap_or(0) } else { 0 };
         AdoptionSeen { request, obstacle, wal, sqlite, sqlite_mib, last_result, ..AdoptionSeen::default() }
+    }
+
+    /// What blocks the pending step. It is unknown at the steps that do not check for obstacles.
+    fn read_obstacle(&self, record: &Record) -> Known<String> {
+        let step = record.pending_adoption_step();
+        let found = match (step, record.role().and_then(K3sRole::of)) {
+            (Some(Watching), Some(role)) => self.find_obstacle_to_switch(record, role),
+            (Some(Trying(Switch::Service)), Some(role)) => self.difference_after_start(role),
+            _ => return Known::default(),
+        };
+        match found {
+            Ok(Some(obstacle)) => Known::Yes(obstacle),
+            Ok(None) if step == Some(Watching) && sqlite::lacks_snapshot(&self.k3s.paths) => {
+                Known::unknown("etcd's first snapshot", "Muster is making etcd write it")
+            }
+            Ok(None) => Known::Absent,
+            Err(cause) => Known::unknown("k3s's flags", format!("{cause:#}")),
+        }
     }
 
     fn running_flags(&self) -> Option<K3sFlags> {
@@ -108,27 +119,27 @@ impl RealWorld {
 
     /// Why the adoption cannot go on, if anything prevents it: a refused flag or service, or a difference between
     /// the flags that k3s runs with and those that Muster would write.
-    fn find_obstacle(&self, record: &Record, role: K3sRole) -> anyhow::Result<Option<String>> {
+    fn find_obstacle_to_switch(&self, record: &Record, role: K3sRole) -> anyhow::Result<Option<String>> {
         let flags = self.running_flags().context("its Node does not have them")?;
-        if let Some(refusal) =
-            flags.refusals().into_iter().chain(service::refusals(&self.k3s.paths, role)?).next()
-        {
+        let mut refusals = flags.refusals().into_iter().chain(service::refusals(&self.k3s.paths, role)?);
+        if let Some(refusal) = refusals.next() {
             return Ok(Some(format!("{} {refusal}", self.node.name)));
         }
+
         let (ledger_role, certificate) =
             record.role().zip(record.certificate.as_ref()).context("there is no cluster")?;
-        let (server, ca) = (Some(self.node.address), certificate.ca_hash.clone());
+        let ca = certificate.ca_hash.clone();
+        let wanted = K3sWanted::InCluster { role: ledger_role, server: Some(self.node.address), ca };
         // Compute Muster's flags as if the installer's were already saved in the operator's file.
-        let (path, keys) = (own::user_file_path(&self.k3s.paths), self.list_installer_flags(&flags, role));
-        let k3s =
-            self.resolve_with(Some(OperatorsFile { path, keys, is_drop_in: false, text: String::new() }));
-        let differences = match self.spec_with(&K3sWanted::InCluster { role: ledger_role, server, ca }, &k3s)
-        {
-            Ok(spec) => {
-                flags.differences(&K3sFlags::of_keys(&spec.context("it has no role")?.keys)).join(", ")
-            }
+        let path = own::user_file_path(&self.k3s.paths);
+        let keys = self.list_installer_flags(&flags, role);
+        let operators_file = OperatorsFile { path, keys, is_drop_in: false, text: String::new() };
+        let spec = match self.spec_with(&wanted, &self.resolve_with(Some(operators_file))) {
+            Ok(spec) => spec.context("it has no role")?,
             Err(error) => return Ok(Some(error.to_string())),
         };
+
+        let differences = flags.differences(&K3sFlags::of_keys(&spec.keys)).join(", ");
         let text =
             format!("Muster's settings would change these flags of k3s on {}: {differences}", self.node.name);
         Ok((!differences.is_empty()).then_some(text))
@@ -176,15 +187,19 @@ impl RealWorld {
     }
 
     async fn change_files(&mut self, step: AdoptionStep, wanted: &K3sWanted) -> anyhow::Result<Outcome> {
-        let (paths, role) = (&self.k3s.paths.clone(), K3sRole::of(wanted.role()).context("it has no role")?);
+        let paths = &self.k3s.paths.clone();
+        let role = K3sRole::of(wanted.role()).context("it has no role")?;
         match step {
             Switching(Switch::Service) => self.replace_service(role, wanted).await?,
             Reverting(Switch::Service) => {
-                Originals::read(paths).into_result()?.map_or(Ok(()), |saved| saved.restore_all(paths))?;
+                if let Some(saved) = Originals::read(paths).into_result()? {
+                    saved.restore_all(paths)?;
+                }
             }
             Reverting(Switch::Datastore) => sqlite::roll_back(paths)?,
             _ => {}
         }
+        // `replace_service` has removed the gate's drop-in. Every other step puts it in place.
         if step != Switching(Switch::Service) {
             let migrates_to_etcd = step == Switching(Switch::Datastore);
             let is_unchanged =

@@ -53,17 +53,12 @@ impl RevisionTracker {
     fn of(state_dir: PathBuf, cluster: Option<ClusterId>) -> Self {
         let saved = REVISION_FILE.read(&state_dir).assume_absent("the status reports a damaged file");
         let saved = saved.filter(|(saved_id, _)| cluster.as_ref().is_some_and(|id| id.as_str() == saved_id));
-        Self {
-            state_dir,
-            cluster,
-            highest: saved.map_or(0, |(_, highest)| highest),
-            saved: None,
-            suspects_restore: false,
-        }
+        let highest = saved.map_or(0, |(_, highest)| highest);
+        Self { state_dir, cluster, highest, saved: None, suspects_restore: false }
     }
 
-    /// Sets `seen.restored` by comparing the inspected revision with the highest known one.
-    fn compare(&mut self, seen: &mut DatabaseSeen) {
+    /// Sets `seen.was_restored` if the inspected revision has gone back. Otherwise records it as the highest.
+    fn detect_restore(&mut self, seen: &mut DatabaseSeen) {
         // Take the revision out of `seen`: it changes all the time, and every change of a reading wakes the loop.
         let current = std::mem::take(&mut seen.revision);
         let cluster = seen.cluster.as_deref().map(cluster_of);
@@ -105,7 +100,7 @@ impl Sensor for Inspector {
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
         let mut seen = inspect_with(&self.settings, self.token.expose()).await;
         if let Known::Yes(seen) = &mut seen {
-            lock(&self.revision).compare(seen);
+            lock(&self.revision).detect_restore(seen);
         }
         output.publish(Some(seen));
         INSPECTION_INTERVAL
@@ -142,7 +137,8 @@ impl Database {
         });
     }
 
-    /// The reading for a tick. Results from before this machine knew its cluster are dropped.
+    /// The reading for a tick. If this machine's cluster has changed, it first resets the tracker and stops the
+    /// inspector, so that results for the earlier cluster are dropped.
     pub(super) fn read(&mut self, now: Instant, record: &Record, settings: &Settings) -> Known<DatabaseSeen> {
         if !self.is_used() {
             return Known::Absent;

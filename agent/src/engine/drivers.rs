@@ -202,9 +202,8 @@ trait AnyDriver: Any {
 #[async_trait(?Send)]
 impl<D: Driver> AnyDriver for D {
     fn is_obsolete(&self, step: &FeatureStep, seen: &Observed, context: &Context<'_>) -> bool {
-        step.get()
-            .zip(seen.view_of())
-            .is_some_and(|(step, seen)| Driver::is_obsolete(self, step, seen, context))
+        let (Some(step), Some(seen)) = (step.get(), seen.view_of()) else { return false };
+        Driver::is_obsolete(self, step, seen, context)
     }
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>, features: &mut Features) {

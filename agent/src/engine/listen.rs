@@ -77,18 +77,20 @@ impl Listener {
 
         let (ready, removed_addresses) = (Arc::clone(&self.ready), Arc::clone(&self.removed_addresses));
         let handler: Handler = Arc::new(move |request| {
-            let answer =
-                ready.answer(request).map(respond_now).or_else(|| ready.answer_for_web(request, own_address));
-            let answer =
-                answer.or_else(|| refuse_caller(request, lock(&removed_addresses).as_ref()).map(respond_now));
-            let answer = answer.or_else(|| routes.iter().find_map(|route| route(request)));
+            if let Some(answer) = ready.answer(request) {
+                return respond_now(answer);
+            }
+            if let Some(answer) = ready.answer_for_web(request, own_address) {
+                return answer;
+            }
+            if let Some(refusal) = refuse_caller(request, lock(&removed_addresses).as_ref()) {
+                return respond_now(refusal);
+            }
+            let answer = routes.iter().find_map(|route| route(request));
             answer.unwrap_or_else(|| respond_now(response(StatusCode::NOT_FOUND, "there is no such page\n")))
         });
-        self.server = Some(HttpServer::start(
-            SocketAddr::new(any_address(own_address), port),
-            handler,
-            CONNECTION_TIMEOUT,
-        ));
+        let address = SocketAddr::new(any_address(own_address), port);
+        self.server = Some(HttpServer::start(address, handler, CONNECTION_TIMEOUT));
     }
 
     /// Sets the addresses of removed machines. `None` means that they are unknown, so every caller is refused.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_core::decide::heal::{LeaveRequest, Requests};
 use muster_core::decide::standstill::advise_other_networks;
-use muster_core::decide::{AnnulRequest, HealReadings, HostSeen, NodeFacts, Readings};
+use muster_core::decide::{AnnulRequest, HealReadings, HostSeen, K3sSeen, NodeFacts, Readings};
 use muster_core::founding::PermissionSeen;
 use muster_core::gossip::{PeerView, Role};
 use muster_core::ledger::{Data, Record};
@@ -28,49 +28,25 @@ impl RealWorld {
         if let Some(certificate) = &record.certificate {
             peers.mark_removed(&certificate.cluster_id, self.drivers.supplies.removed.as_ref());
         }
-        // These bytes may become a new cluster's ID. Nothing would detect a fixed fallback value, so Muster waits
-        // until there are random bytes.
-        let random: [u8; 32] = loop {
-            match clock::random() {
-                Ok(bytes) => break bytes,
-                Err(error) => {
-                    tracing::error!(%error, "cannot generate random bytes");
-                    tokio::time::sleep(Duration::from_secs(1)).await;
-                }
-            }
-        };
+        let random = wait_for_random_bytes().await;
         let random_bits = u64::from_be_bytes(std::array::from_fn(|at| random[24 + at]));
+
         self.follow_host_name(&record);
         self.reload_k3s_file_if_edited();
         self.watch_address(now);
-        self.k3s.refresh(now, &record).await;
-        // An unknown CA may be this cluster's after a rotation. A server's CA bundle shows if the old CA signed it.
-        if self.k3s.has_seen_unknown_ca()
-            && let Some(server) = peers.live().find(|claim| claim.role == Role::Server)
-        {
-            self.peers.supervisors.fetch_ca_if_stale(server.address, self.node.address, now).await;
-        }
-        self.k3s.learn_permanent_settings(&record, self.peers.supervisors.served_cas());
-        self.k3s.choose_release(
-            &record,
-            &self.node.name,
-            &peers,
-            self.settings.servers,
-            self.reset.backup_release.as_deref(),
-        );
-        self.peers.supervisors.probe_api_addresses(&self.settings, self.node.address, now, &record).await;
-        let k3s = self.k3s.seen(now, &record);
-        self.reset.give_up_patch_release(&k3s.binary, &self.k3s);
-        let host = self.host_seen(now, &peers, &record);
+        let k3s = self.refresh_k3s(now, &record, &peers).await;
+        let host = self.refresh_host(now, &peers, &record);
+
         let mut faults = Vec::from_iter(self.address_watch.fault());
         let mut discovery = self.peers.discovery.seen();
         discovery.group = self.group.read(now);
-        let (annul, permission) = self.read_founding(&record, &mut faults);
+        let (annul_request, permission) = self.read_founding(&record, &mut faults);
         let requests = self.read_requests(now, &record, discovery.termination_notice.clone(), &mut faults);
         let adoption_request =
             take_or_note_fault(read_unexpired(&self.settings.state_dir, &record), &mut faults);
         self.reporter.warnings = self.warnings(&peers, &record);
         self.reporter.warnings.extend(faults);
+
         let adoption = self.read_adoption(&record, adoption_request);
         let heal = HealReadings { adoption, ..self.read_healing(now, &record, &peers, &k3s, requests).await };
         let (drivers, context) = self.split_off_drivers();
@@ -87,7 +63,7 @@ impl RealWorld {
                 counter: self.peers.claim.as_ref().map_or(0, |claim| claim.counter),
                 fitness: self.host.class(),
             },
-            annul_request: annul,
+            annul_request,
             permission,
             host,
             shared: Arc::clone(&self.peers.parameters),
@@ -103,6 +79,25 @@ impl RealWorld {
             record: Arc::new(record),
             peers: Arc::new(peers),
         }
+    }
+
+    /// Probes k3s and the API addresses, updates the cluster's CAs and the wanted release, and returns k3s's state.
+    async fn refresh_k3s(&mut self, now: Instant, record: &Record, peers: &PeerView) -> K3sSeen {
+        self.k3s.refresh(now, record).await;
+        // An unknown CA may be this cluster's after a rotation. A server's CA bundle shows if the old CA signed it.
+        if self.k3s.has_seen_unknown_ca()
+            && let Some(server) = peers.live().find(|claim| claim.role == Role::Server)
+        {
+            self.peers.supervisors.fetch_ca_if_stale(server.address, self.node.address, now).await;
+        }
+        self.k3s.learn_permanent_settings(record, self.peers.supervisors.served_cas());
+
+        let backup_release = self.reset.backup_release.as_deref();
+        self.k3s.choose_release(record, &self.node.name, peers, self.settings.servers, backup_release);
+        self.peers.supervisors.probe_api_addresses(&self.settings, self.node.address, now, record).await;
+        let k3s = self.k3s.seen(now, record);
+        self.reset.give_up_patch_release(&k3s.binary, &self.k3s);
+        k3s
     }
 
     /// Adopts the host's new name while k3s has no data: a person may have fixed a duplicate name.
@@ -131,21 +126,17 @@ impl RealWorld {
         self.host.warnings().into_iter().chain(duplicates).chain(k3s_warnings).collect()
     }
 
-    fn host_seen(&mut self, now: Instant, peers: &PeerView, record: &Record) -> HostSeen {
+    fn refresh_host(&mut self, now: Instant, peers: &PeerView, record: &Record) -> HostSeen {
         self.host.refresh(now);
         // Only a new machine waits until the host is checked for its k3s release. A member's k3s must start anyway.
         let release = if record.data == Data::None { self.k3s.release() } else { None };
         let mut seen = self.host.seen(release);
         seen.is_check_due = self.host.is_due(now, self.k3s.release());
-        seen.address_shared_with = find_peers_at_same_address(
-            &self.peers.duplicates.hashes,
-            &self.node.name,
-            self.node.address,
-            peers,
-        );
+        let own = self.node.address;
+        seen.address_shared_with =
+            find_peers_at_same_address(&self.peers.duplicates.hashes, &self.node.name, own, peers);
         if record.data == Data::None {
             // If the interfaces cannot be listed, the node's own address counts as exposed.
-            let own = self.node.address;
             seen.public_address = netif::find_public_address(own).unwrap_or(Some(own));
         }
         self.k3s.report_foreign_k3s(record, &mut seen);
@@ -157,11 +148,7 @@ impl RealWorld {
                 || peer_claims().any(|claim| matches_host(&claim.name, claim.address))
         };
         seen.blocks_server.extend(self.k3s.blocks_founding(record, &is_cluster_host));
-        seen.blocks_server.extend(find_ip_family_mismatch(
-            &self.settings.k3s.cluster_cidr,
-            self.node.address,
-            record,
-        ));
+        seen.blocks_server.extend(find_ip_family_mismatch(&self.settings.k3s.cluster_cidr, own, record));
         seen
     }
 
@@ -203,14 +190,16 @@ impl RealWorld {
             }
             Err(fault) => (None, Some(fault)),
         };
-        let mut unread = Vec::new();
-        let recover = take_or_note_fault(read_unexpired(state, record), &mut unread);
-        // To fold is to give up this cluster and join another. `Requests::unreadable_request` holds only one fault, so a second
-        // fault becomes a warning.
-        let fold = take_or_note_fault(
-            read_unexpired(state, record),
-            if unread.is_empty() { &mut unread } else { &mut *faults },
-        );
+
+        let mut unreadable = Vec::new();
+        let recover = take_or_note_fault(read_unexpired(state, record), &mut unreadable);
+        // To fold is to give up this cluster and join another.
+        let fold = take_or_note_fault(read_unexpired(state, record), &mut unreadable);
+        // `Requests` has room for only one of these faults, so a second one becomes a warning.
+        let mut unreadable = unreadable.into_iter();
+        let unreadable_request = unreadable.next();
+        faults.extend(unreadable);
+
         Requests {
             leave,
             notice_ignored_because: None,
@@ -218,7 +207,7 @@ impl RealWorld {
             pause: take_or_note_fault(read_unexpired(state, record), faults),
             recover,
             fold,
-            unreadable_request: unread.into_iter().next(),
+            unreadable_request,
             drill: self.drill(now),
             notice: if self.settings.healing.leaves_on_notice { notice } else { None },
         }
@@ -228,6 +217,17 @@ impl RealWorld {
 /// Returns the request, or adds the reason why it is unreadable to `unread`.
 fn take_or_note_fault<R>(found: Result<Option<R>, Why>, unread: &mut Vec<Why>) -> Option<R> {
     found.map_err(|fault| unread.push(fault)).ok()?
+}
+
+/// These bytes may become a new cluster's ID. Nothing would detect a fixed fallback value, so a failure is retried.
+async fn wait_for_random_bytes() -> [u8; 32] {
+    loop {
+        match clock::random() {
+            Ok(bytes) => return bytes,
+            Err(error) => tracing::error!(%error, "cannot generate random bytes"),
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
 }
 
 /// Before a cluster is known: why k3s would refuse this address with the configured pod networks.

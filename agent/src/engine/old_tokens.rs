@@ -33,6 +33,19 @@ pub(crate) struct StoredKeys {
     retired: BTreeSet<String>,
 }
 
+impl StoredKeys {
+    /// Marks the keys that this machine accepts as used, and as not retired. If `may_retire`, it retires the others.
+    fn record_accepted(&mut self, keys: &GossipKeys, may_retire: bool) {
+        let accepted: BTreeSet<String> =
+            std::iter::once(&keys.seal).chain(&keys.open).map(hex::encode).collect();
+        if may_retire {
+            self.retired.append(&mut self.used);
+        }
+        self.retired.retain(|key| !accepted.contains(key));
+        self.used.extend(accepted);
+    }
+}
+
 /// This machine's gossip keys. A worker token gives the workers' keys.
 pub(crate) fn gossip_keys(settings: &Settings) -> GossipKeys {
     let ring = KeyRing::gossip(&settings.cluster, &settings.token, settings.previous_token.as_ref());
@@ -47,7 +60,7 @@ pub(crate) fn gossip_keys(settings: &Settings) -> GossipKeys {
 #[derive(Default)]
 pub(crate) struct OldTokens {
     state_dir: PathBuf,
-    name: String,
+    cluster_name: String,
     /// None with a worker token.
     keys: Option<GossipKeys>,
     /// The keys of the earlier tokens inside the current one. `MAX_KEYS` never drops them. The first token's key
@@ -61,15 +74,13 @@ pub(crate) struct OldTokens {
 
 impl OldTokens {
     pub(crate) fn new(settings: &Settings) -> Self {
+        let token = settings.token.cluster();
+        let inherited_keys = token.map(|token| derive_inherited_keys(&settings.cluster, token));
         Self {
             state_dir: settings.state_dir.clone(),
-            name: settings.cluster.clone(),
-            keys: settings.token.cluster().map(|_| gossip_keys(settings)),
-            inherited_keys: settings
-                .token
-                .cluster()
-                .map(|token| derive_inherited_keys(&settings.cluster, token))
-                .unwrap_or_default(),
+            cluster_name: settings.cluster.clone(),
+            keys: token.map(|_| gossip_keys(settings)),
+            inherited_keys: inherited_keys.unwrap_or_default(),
             ..Self::default()
         }
     }
@@ -77,14 +88,14 @@ impl OldTokens {
     /// Sends with this token from now on, and accepts the other one, too.
     pub(crate) fn switch_to(&mut self, token: Secret, other: Option<&Secret>) {
         let Some(keys) = &mut self.keys else { return };
-        let ring = KeyRing::gossip(&self.name, &GroupToken::Cluster(token.clone()), other);
+        let ring = KeyRing::gossip(&self.cluster_name, &GroupToken::Cluster(token.clone()), other);
         let open: Vec<KeyBytes> = ring.iter().skip(1).map(|key| *key.expose()).collect();
         let seal = *ring.sealing().expose();
         if keys.seal != seal || keys.open != open {
             keys.seal = seal;
             keys.open = open;
             self.has_new_keys = true;
-            self.inherited_keys = derive_inherited_keys(&self.name, &token);
+            self.inherited_keys = derive_inherited_keys(&self.cluster_name, &token);
         }
     }
 
@@ -96,38 +107,27 @@ impl OldTokens {
         peers: &PeerView,
         may_retire: bool,
     ) -> Option<GossipKeys> {
-        let keys = self.keys.as_ref()?;
+        let keys = self.keys.clone()?;
         let cluster = &record.certificate.as_ref()?.cluster_id;
         let cached = self.stored.take().filter(|stored| stored.cluster == *cluster);
         let before = cached.unwrap_or_else(|| self.read(cluster));
+
         let mut stored = before.clone();
-        let ring: BTreeSet<String> = std::iter::once(&keys.seal).chain(&keys.open).map(hex::encode).collect();
-        stored.used.extend(ring.iter().cloned());
         let members =
             peers.peers.values().map(|peer| &peer.claim).filter(|claim| claim.is_in_cluster(cluster));
         for sealed in members.flat_map(|claim| &claim.token.past) {
-            stored.retired.extend(past::open(keys, &self.name, sealed).map(hex::encode));
+            stored.retired.extend(past::open(&keys, &self.cluster_name, sealed).map(hex::encode));
         }
-        if may_retire {
-            stored.retired.extend(stored.used.difference(&ring).cloned());
-            stored.used.clone_from(&ring);
-        }
-        stored.retired.retain(|key| !ring.contains(key));
+        stored.record_accepted(&keys, may_retire);
         while stored.retired.len() > MAX_KEYS
             && let Some(key) = stored.retired.difference(&self.inherited_keys).last().cloned()
         {
             stored.retired.remove(&key);
         }
         if stored != before || !self.is_saved {
-            // Each tick retries a failed write, so warn only when the previous write had succeeded.
-            let written = FILE.write(&self.state_dir, &stored);
-            if self.is_saved
-                && let Err(error) = &written
-            {
-                tracing::warn!(error = %chain(error), "the retired tokens could not be written");
-            }
-            self.is_saved = written.is_ok();
+            self.save(&stored);
         }
+
         let retired: Vec<KeyBytes> = stored.retired.iter().filter_map(|key| decode_key(key)).collect();
         let has_retired_changed = stored.retired.len() != keys.retired.len() || retired != keys.retired;
         self.stored = Some(stored);
@@ -138,6 +138,17 @@ impl OldTokens {
         let next = GossipKeys { seal: keys.seal, open: keys.open.clone(), retired };
         self.keys = Some(next.clone());
         Some(next)
+    }
+
+    fn save(&mut self, stored: &StoredKeys) {
+        let written = FILE.write(&self.state_dir, stored);
+        // Each tick retries a failed write, so warn only when the previous write had succeeded.
+        if self.is_saved
+            && let Err(error) = &written
+        {
+            tracing::warn!(error = %chain(error), "the retired tokens could not be written");
+        }
+        self.is_saved = written.is_ok();
     }
 
     /// Reads this cluster's keys. Unreadable ones are learned again from the other members.
@@ -152,7 +163,7 @@ impl OldTokens {
     pub(crate) fn sealed_keys(&self, role: Role) -> Vec<String> {
         match &self.keys {
             Some(keys) if role == Role::Server => {
-                keys.retired.iter().filter_map(|old| past::seal(keys, &self.name, old)).collect()
+                keys.retired.iter().filter_map(|old| past::seal(keys, &self.cluster_name, old)).collect()
             }
             _ => Vec::new(),
         }
@@ -216,7 +227,7 @@ mod tests {
     fn begin(state: &std::path::Path, seal: KeyBytes, open: &[KeyBytes]) -> OldTokens {
         OldTokens {
             state_dir: state.to_owned(),
-            name: "lab".to_owned(),
+            cluster_name: "lab".to_owned(),
             keys: Some(GossipKeys { seal, open: open.to_vec(), retired: Vec::new() }),
             ..OldTokens::default()
         }

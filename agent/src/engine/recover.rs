@@ -110,19 +110,17 @@ impl Reset {
     /// Collects the result of a finished preparation, and returns whether a preparation is still running.
     pub(super) fn poll_is_preparing(&mut self) -> bool {
         if let Some(result) = self.job.poll() {
-            self.restorer = result.as_ref().err().and_then(RestoreClaimed::by);
-            if let Some(NeedsRelease(release)) = result.as_ref().err().and_then(|error| error.downcast_ref())
-            {
+            let error = result.err();
+            self.restorer = error.as_ref().and_then(RestoreClaimed::by);
+            self.failure = error.as_ref().map(|cause| format!("{cause:#}"));
+            if let Some(NeedsRelease(release)) = error.as_ref().and_then(|error| error.downcast_ref()) {
                 self.backup_release = Some(release.clone());
                 self.awaits_release = true;
             }
-            if let Some(DamagedBackup { id, cause }) =
-                result.as_ref().err().and_then(|error| error.downcast_ref())
-            {
+            if let Some(DamagedBackup { id, cause }) = error.as_ref().and_then(|error| error.downcast_ref()) {
                 tracing::warn!(id, cause, "a backup cannot be restored");
                 self.damaged.insert(id.clone());
             }
-            self.failure = result.err().map(|cause| format!("{cause:#}"));
         }
         self.job.is_pending()
     }
@@ -141,18 +139,21 @@ impl Reset {
     /// Stops waiting for the backup's release of k3s if its download has failed and the installed k3s can read the
     /// backup, so that a lost cluster does not stay down for a patch release.
     pub(super) fn give_up_patch_release(&mut self, binary: &Binary, k3s: &K3s) {
-        let has_failed = self.awaits_release && matches!(binary, Binary::Failed { .. });
-        let is_dispensable =
-            |release: &mut String| has_failed && check_data_compatibility(release, &k3s.version()).is_ok();
-        let Some(release) = self.backup_release.take_if(is_dispensable) else { return };
+        let has_download_failed = self.awaits_release && matches!(binary, Binary::Failed { .. });
+        let Some(release) = &self.backup_release else { return };
+        if !has_download_failed || check_data_compatibility(release, &k3s.version()).is_err() {
+            return;
+        }
 
         tracing::warn!(release, "no source has the backup's k3s, so the installed one restores it");
+        self.backup_release = None;
         self.accepts_older_patch = true;
         self.awaits_release = false;
         self.failure = None;
     }
 
-    async fn read_progress(&mut self, files: &ResetFiles, k3s: &K3s) -> ResetSeen {
+    /// Collects a finished preparation, and returns how far the reset has got.
+    async fn poll_progress(&mut self, files: &ResetFiles, k3s: &K3s) -> ResetSeen {
         if self.poll_is_preparing() {
             return ResetSeen::Running;
         }
@@ -193,22 +194,25 @@ impl RealWorld {
         k3s: &K3sSeen,
         peers: &PeerView,
     ) -> EtcdFiles {
-        match self.reset.cached_etcd_files {
-            _ if !tasks::reads_etcd_log(record, k3s, peers) => EtcdFiles::default(),
-            Some((at, files)) if now - at < LOG_INTERVAL => files,
-            _ => {
-                let member = self.k3s.paths.data_dir.join("server/db/etcd/member");
-                let logs = member.join("wal");
-                let read = move || EtcdFiles {
-                    log_end: wal::read_log_end(&logs).assume_absent("a log without an end counts as unknown"),
-                    is_voter: wal::is_voter(&logs) == Known::Yes(true),
-                    revision: snapshot::read_revision(&member.join("snap/db")).ok(),
-                };
-                let files = tokio::task::spawn_blocking(read).await.unwrap_or_default();
-                self.reset.cached_etcd_files = Some((clock::now(), files));
-                files
-            }
+        if !tasks::reads_etcd_log(record, k3s, peers) {
+            return EtcdFiles::default();
         }
+        if let Some((read_at, files)) = self.reset.cached_etcd_files
+            && now - read_at < LOG_INTERVAL
+        {
+            return files;
+        }
+
+        let member = self.k3s.paths.data_dir.join("server/db/etcd/member");
+        let logs = member.join("wal");
+        let read = move || EtcdFiles {
+            log_end: wal::read_log_end(&logs).assume_absent("a log without an end counts as unknown"),
+            is_voter: wal::is_voter(&logs) == Known::Yes(true),
+            revision: snapshot::read_revision(&member.join("snap/db")).ok(),
+        };
+        let files = tokio::task::spawn_blocking(read).await.unwrap_or_default();
+        self.reset.cached_etcd_files = Some((clock::now(), files));
+        files
     }
 
     /// The progress of a reset that is due.
@@ -216,15 +220,16 @@ impl RealWorld {
         let (reset, k3s) = (&mut self.reset, &self.k3s);
         match &record.data {
             Data::Recovering { number, attempt, step: RecoveryStep::Resetting, .. } => RestoreSeen {
-                reset: reset.read_progress(&ResetFiles::new(&k3s.paths, *number, *attempt), k3s).await,
+                reset: reset.poll_progress(&ResetFiles::new(&k3s.paths, *number, *attempt), k3s).await,
                 ..RestoreSeen::default()
             },
             Data::Provisional { ballot, restores: Some(backup) } => {
-                if std::mem::replace(&mut reset.attempted_backup, backup.clone()) != *backup {
+                if reset.attempted_backup != *backup {
+                    reset.attempted_backup.clone_from(backup);
                     reset.failure = None;
                 }
                 RestoreSeen {
-                    reset: reset.read_progress(&restore_files(&k3s.paths, ballot.counter), k3s).await,
+                    reset: reset.poll_progress(&restore_files(&k3s.paths, ballot.counter), k3s).await,
                     sealed: reset.sealed_backup.as_ref() == Some(backup),
                     restorer: reset.restorer.clone(),
                     damaged_backups: reset.damaged.clone(),
@@ -241,8 +246,8 @@ impl RealWorld {
             return Ok(Outcome::Refused("there is no certificate".to_owned()));
         };
         let backup = record.recovery.as_ref().and_then(|recovery| recovery.restores.as_ref());
-        let restores = backup.map(|backup| reset::snapshot_path(&self.k3s.paths, backup));
-        if let Some(missing) = restores.as_ref().filter(|path| fs::known_there(path).is_absent()) {
+        let backup_file = backup.map(|backup| reset::snapshot_path(&self.k3s.paths, backup));
+        if let Some(missing) = backup_file.as_ref().filter(|path| fs::known_there(path).is_absent()) {
             anyhow::bail!("{} is gone: run muster recover --from again", missing.display());
         }
         let Some(spec) = self.spec(&K3sWanted::InCluster { role: Role::Server, server: None, ca })? else {
@@ -251,9 +256,10 @@ impl RealWorld {
         if self.reset.poll_is_preparing() {
             return Ok(Outcome::AlreadySo);
         }
+
         let files = ResetFiles::new(&self.k3s.paths, number, attempt);
         let rendered =
-            reset::files(&spec, &self.k3s.paths, &files, restores.as_deref(), self.k3s.init.kind());
+            reset::files(&spec, &self.k3s.paths, &files, backup_file.as_deref(), self.k3s.init.kind());
         let log = files.log.clone();
         let (paths, init) = (self.k3s.paths.clone(), Arc::clone(&self.k3s.init));
         self.reset.begin(&self.wake, async move {
@@ -272,7 +278,7 @@ impl RealWorld {
                     fs::remove(leftover)?;
                 }
                 if spec.encrypts()
-                    && let Some(snapshot) = restores
+                    && let Some(snapshot) = backup_file
                 {
                     muster_k3s::secrets::key_file::prepare_for_restore(&paths, &snapshot)?;
                 }
@@ -293,11 +299,8 @@ pub(super) async fn start(init: &dyn Init, log: &Path) -> anyhow::Result<()> {
     init.start(reset::SERVICE).await?;
     let until = clock::now() + START_TIMEOUT;
     while clock::now() < until {
-        let is_up = init
-            .state(reset::SERVICE)
-            .await
-            .assume_absent("the loop reads the state again")
-            .is_some_and(|state| !state.is_down());
+        let state = init.state(reset::SERVICE).await.assume_absent("the loop reads the state again");
+        let is_up = state.is_some_and(|state| !state.is_down());
         // A service that has already ended has left its log.
         if is_up || fs::known_there(log).assume_absent("the loop looks for the log again").is_some() {
             return Ok(());

@@ -29,6 +29,7 @@ pub(crate) trait Request: Serialize + DeserializeOwned {
     const FILE: StateFile<Self>;
 }
 
+/// Implements [`Request`] for each line of the form `Type: "file name", "advice";`.
 macro_rules! requests {
     ($($of:ty: $file:literal, $advice:literal;)*) => {
         $(impl Request for $of {
@@ -56,7 +57,7 @@ requests! {
     DrillRequest: "drill.json", "";
 }
 
-/// Wakes the loop whenever a request is written. `names` are the files of the features' requests.
+/// Wakes the loop whenever a request is written. `names` are the files to watch besides those in [`FILES`].
 pub(super) fn watch(
     settings: &Settings,
     mut names: Vec<&'static str>,
@@ -154,7 +155,7 @@ fn delete_if_expired<R: Request + Expires>(directory: &Path, record: &Record) {
     }
 }
 
-/// A feature's request in the state directory, without its type.
+/// A feature's request in the state directory. Its type is erased, so that the engine can keep a list of them.
 pub(crate) struct RequestFile {
     pub(super) name: &'static str,
     pub(super) find_fault: fn(&Path) -> Option<Why>,

@@ -1,6 +1,6 @@
 //! Restores a backup as a new cluster: fetches it, checks it, and hands it to k3s's reset of etcd. The cluster is
-//! provisional until the other founders approve it. A marker object in the store gives one machine the right to
-//! restore. `folder` is where that marker is, and is `None` for a copy of a cluster, which needs no such right.
+//! provisional until the other founders approve it. A marker object in the store (the backup bucket) gives one
+//! machine the right to restore.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -12,6 +12,7 @@ use muster_config::{Env, Flags};
 use muster_core::backup::{RestoreTerms, describe_time};
 use muster_core::config::K3sSettings;
 use muster_core::engine::Outcome;
+use muster_core::gossip::Peer;
 use muster_core::identity::BackupKey;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::step::{Release, check_data_compatibility};
@@ -76,12 +77,11 @@ impl RealWorld {
         }
         self.reset.sealed_backup = None;
         let view = self.peers.view.borrow().clone();
-        let has_backup = |peer: &&muster_core::gossip::Peer| {
+        let has_backup = |peer: &&Peer| {
             peer.live && peer.claim.backup.as_ref().is_some_and(|backups| backups.newest == backup)
         };
         let files = restore_files(&self.k3s.paths, ballot);
-        let gossip_address =
-            |peer: &muster_core::gossip::Peer| SocketAddr::new(peer.claim.address, self.settings.gossip_port);
+        let gossip_address = |peer: &Peer| SocketAddr::new(peer.claim.address, self.settings.gossip_port);
         let record = lock(&self.ledger).record().clone();
         let job = RestoreJob {
             former_node: if record.restores_alone() { record.node_name } else { None },
@@ -134,6 +134,7 @@ impl RealWorld {
     }
 
     /// Makes the right to restore final, once the cluster serves here and before the other founders approve it.
+    /// `folder` holds the marker. It is `None` when a cluster is copied, which needs no such right.
     pub(crate) async fn finalize_restore_right(&mut self, backup: &str, folder: Option<&str>) -> Outcome {
         let store = self.backups.finder.clone().and_then(|finder| finder.store);
         let done = finalize_marker(store.as_deref(), folder, self.node.id.as_str()).await;
@@ -169,8 +170,10 @@ fn unpack(
 
     // A backup whose key this machine lacks must not count as damaged, because falling back to an older one would
     // lose data.
-    let has_key =
-        || pack::about(file).is_ok_and(|header| key.derive_file_key(header.token.as_deref(), "").is_some());
+    let has_key = || {
+        let Ok(header) = pack::about(file) else { return false };
+        key.derive_file_key(header.token.as_deref(), /* any header text */ "").is_some()
+    };
     let cause = match pack::open(file, key, Some(unpack_dir)) {
         Ok((header, manifest)) if header.id == id => return Ok((header, manifest)),
         Ok((header, _)) => format!("its file holds {}", header.id),
@@ -188,12 +191,17 @@ impl RestoreJob {
         let scratch = self.finder.backup_dir.scratch_dir()?;
         let unpack_dir = scratch.path().join("open");
         let (header, manifest) = self.open_intact_copy(scratch.path(), &unpack_dir).await?;
-        tokio::task::spawn_blocking(move || self.place_backup(&unpack_dir, header, &manifest)).await?
+        let check_and_place = move || {
+            self.ensure_restorable(&header, &manifest)?;
+            self.place_backup(&unpack_dir, &header)
+        };
+        tokio::task::spawn_blocking(check_and_place).await?
     }
 
     /// Takes the right to restore, so that two halves of a partitioned network do not both restore the cluster.
     async fn take_right_to_restore(&self) -> anyhow::Result<()> {
         let RestoreTerms { folder, restorer, heard, replaces, is_ordered, .. } = &self.terms;
+        // Without a folder, the restore makes a copy of the cluster, which needs no such right.
         let Some(folder) = folder else { return Ok(()) };
         let store = self.finder.store.as_ref().context("there is no bucket")?;
         match store.claim_restore(folder, restorer, heard, replaces.as_deref()).await? {
@@ -217,8 +225,8 @@ impl RestoreJob {
         unpack_dir: &Path,
     ) -> anyhow::Result<(BackupHeader, Manifest)> {
         let mut file = self.finder.find(&self.backup, &self.peers, scratch).await?;
-        // One peer at a time, and finally no peer, which means the store.
-        let mut sources = self.peers.chunks(1).chain([&[][..]]);
+        let mut untried_peers = self.peers.iter();
+        let mut has_tried_store = false;
         loop {
             let (id, key, target) = (self.backup.clone(), self.finder.key.clone(), unpack_dir.to_owned());
             let damage = match tokio::task::spawn_blocking(move || unpack(&id, &file, &key, &target)).await? {
@@ -226,12 +234,16 @@ impl RestoreJob {
                 result => return result,
             };
 
-            let Some(peers) = sources.next() else { return Err(damage) };
-            if peers.is_empty() && !self.is_stored().await? {
-                return Err(damage);
+            // `fetch_copy` turns to the store if it gets no peer.
+            let peer = untried_peers.next().copied();
+            if peer.is_none() {
+                if has_tried_store || !self.is_stored().await? {
+                    return Err(damage);
+                }
+                has_tried_store = true;
             }
             // A failed fetch is an ordinary error and not damage, because that copy may be intact.
-            file = self.finder.fetch_copy(&self.backup, peers, scratch).await?;
+            file = self.finder.fetch_copy(&self.backup, peer.as_slice(), scratch).await?;
         }
     }
 
@@ -240,13 +252,8 @@ impl RestoreJob {
         Ok(store.list().await?.iter().any(|stored| stored.id == self.backup))
     }
 
-    /// Puts the snapshot and k3s's files in place, after removing what an earlier attempt left.
-    fn place_backup(
-        self,
-        unpack_dir: &Path,
-        header: BackupHeader,
-        manifest: &Manifest,
-    ) -> anyhow::Result<()> {
+    /// Fails unless this machine can restore the backup. If it needs another release of k3s, saves which one.
+    fn ensure_restorable(&self, header: &BackupHeader, manifest: &Manifest) -> anyhow::Result<()> {
         let id = &header.id;
         ensure!(
             manifest.has_snapshot(),
@@ -260,14 +267,17 @@ impl RestoreJob {
         let is_older_than_backup = Release::parse(&self.installed_release) < Release::parse(&header.k3s);
         if !can_read_data || (is_older_than_backup && !self.accepts_older_patch) {
             RESTORED_RELEASE.replace(&self.paths.state_dir, &header.k3s)?;
-            bail!(NeedsRelease(header.k3s));
+            bail!(NeedsRelease(header.k3s.clone()));
         }
+        Ok(())
+    }
 
-        let source = unpack_dir.join(SNAPSHOT);
+    /// Writes the snapshot from which k3s restores, without the Nodes of lost machines.
+    fn write_snapshot(&self, source: &Path, target: &Path) -> anyhow::Result<()> {
         let mut gone_nodes = self.terms.gone_nodes.clone();
-        let members = snapshot::list_members(&source)?;
-        // The Nodes of lost machines are left out of the snapshot. But a former agent that restores its cluster keeps
-        // its own Node, for the labels and taints. Its node password is new, so that Secret is still left out.
+        let members = snapshot::list_members(source)?;
+        // A former agent that restores its cluster keeps its own Node, for the labels and taints. Its node password
+        // is new, so the Secret with the old one is still left out.
         let kept_node = self.former_node.as_deref().filter(|name| !members.contains(*name));
         if self.terms.forgets_members {
             gone_nodes.extend(members);
@@ -276,10 +286,16 @@ impl RestoreJob {
         let is_left_out = |key: &[u8]| {
             snapshot::is_stale_machine_key(key, |name| gone_nodes.contains(name)) && !is_kept(key)
         };
-        let target = snapshot_path(&self.paths, &self.backup);
         // k3s encrypts its bootstrap data with the server password, which may have changed since the backup.
         let rekey = |entries| bootstrap::for_restore(entries, &[&self.passwords], &self.history);
-        snapshot::prepare(&source, &target, &is_left_out, &rekey)?;
+        Ok(snapshot::prepare(source, target, &is_left_out, &rekey)?)
+    }
+
+    /// Puts the snapshot and k3s's files in place, after removing what an earlier attempt left.
+    fn place_backup(self, unpack_dir: &Path, header: &BackupHeader) -> anyhow::Result<()> {
+        let target = snapshot_path(&self.paths, &self.backup);
+        self.write_snapshot(&unpack_dir.join(SNAPSHOT), &target)?;
+        let id = &header.id;
         tracing::warn!(id, "the cluster goes back to {}", describe_time(id).unwrap_or_default());
 
         let is_retry = fs::known_there(&self.files.log).into_result()?.is_some();

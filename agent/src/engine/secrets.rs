@@ -49,14 +49,15 @@ impl RealWorld {
         matches!(lock(&self.ledger).record().data, Data::Joining { role: Role::Server, .. })
     }
 
-    /// Whether k3s gets `secrets-encryption`. A server with keys keeps the flag whatever the settings say, and a
-    /// member whose data directory does not show whether it has keys keeps the value in k3s's configuration.
+    /// Whether k3s gets `secrets-encryption`.
     pub(crate) fn should_encrypt_secrets(&self, settings: &K3sSettings) -> bool {
         let paths = &self.k3s.paths;
         let is_member = lock(&self.ledger).record().is_member_server();
         let wanted = encryption::is_wanted(settings, paths);
         match encryption::has_keys(paths) {
+            // A server with keys keeps the flag, whatever the settings say.
             Some(has_keys) => has_keys || wanted,
+            // The data directory does not show whether there are keys, so a member keeps the flag as it is.
             None if is_member => encryption::as_configured(paths).unwrap_or(wanted),
             None => wanted,
         }
@@ -71,11 +72,10 @@ impl RealWorld {
     ) -> anyhow::Result<K3sSpec> {
         // `has_keys` is `None` until a k3s server has started on this disk.
         let has_started = encryption::has_keys(&self.k3s.paths).is_some();
-        let is_fresh = !has_started && !lock(&self.ledger).record().is_member_server();
+        let is_first_start = !has_started && !lock(&self.ledger).record().is_member_server();
         let is_server = spec.role == K3sRole::Server;
         let is_joining = peer_encrypts.is_some();
-        let is_fresh_database_server = is_fresh && is_server && self.database.is_used();
-        if is_fresh_database_server && !is_joining {
+        if is_server && is_first_start && !is_joining && self.database.is_used() {
             return self.with_keys_of_database(spec);
         }
         let encrypts = peer_encrypts.unwrap_or(spec.encrypts());
@@ -86,7 +86,7 @@ impl RealWorld {
         Ok(spec.with_encryption(encrypts))
     }
 
-    /// Without a server to ask, the database shows whether the cluster is new, and whether it encrypts.
+    /// Without a server to ask, the external database shows whether the cluster is new, and whether it encrypts.
     fn with_keys_of_database(&self, spec: K3sSpec) -> anyhow::Result<K3sSpec> {
         let paths = &self.k3s.paths;
         let database = self.database.seen(clock::now());
@@ -113,9 +113,9 @@ impl RealWorld {
         let base = server_url(*server);
         let served_ca = SupervisorApi::new(&self.http).cacerts(&base).await;
         // Trust the CA that the cluster was created with, or one that a rotation has added since.
-        let cluster_values = self.k3s.permanent().filter(|saved| saved.is_of(ca));
+        let saved_values = self.k3s.permanent().filter(|saved| saved.is_of(ca));
         let trusted_ca = served_ca.yes().filter(|served| {
-            served.hash() == ca || cluster_values.is_some_and(|saved| saved.has_ca(served.hash()))
+            served.hash() == ca || saved_values.is_some_and(|saved| saved.has_ca(served.hash()))
         });
         let trusted_ca = trusted_ca.with_context(|| format!("{base} does not show the cluster's CA"))?;
         let flags =

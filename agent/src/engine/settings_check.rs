@@ -1,5 +1,5 @@
-//! Before an agent may become a server, tests those of its settings that no current server shares: k3s's
-//! flags, password, database and release. Flags are "rehearsed": k3s is started with them in a sandbox.
+//! Tests an agent's settings before it may become a server: k3s's flags, password, database and release. Only
+//! settings that no current server uses are tested. Flags are "rehearsed": k3s is started with them in a sandbox.
 //! `decide/new_settings.rs` decides which checks are due.
 
 use std::net::IpAddr;
@@ -62,8 +62,7 @@ impl RealWorld {
         self.group.password_server.send_replace(due.and_then(|due| due.password));
         let Some(due) = due else { return };
 
-        let should_run = true;
-        self.group.settings_check.run_if(should_run, || {
+        self.group.settings_check.run_if(/* wanted */ true, || {
             let stored = revision::FILE.read(&self.settings.state_dir);
             let stored = stored.assume_absent("with a damaged file, the settings would not have loaded");
             let revision = stored.as_ref().map(Revisions::in_force);
@@ -148,9 +147,9 @@ impl SettingsCheck {
         let result = drill::rehearse_flags(&self.settings, self.init.as_ref(), &self.rehearsal).await;
         match result {
             Ok(None) => tracing::info!("the rehearsal of this machine's flags has passed"),
-            Ok(Some(cause)) => {
-                tracing::warn!("the rehearsal of this machine's flags has failed: {cause}");
-                self.flags_failure = Some(cause);
+            Ok(Some(rejection)) => {
+                tracing::warn!("the rehearsal of this machine's flags has failed: {rejection}");
+                self.flags_failure = Some(rejection);
             }
             Err(cause) => {
                 tracing::warn!("the rehearsal of this machine's flags has no result: {cause:#}");
@@ -174,8 +173,8 @@ impl SettingsCheck {
     /// Asks a server whether it accepts `k3s.token-file`. Only a server with the cluster's CA gets the password.
     async fn is_password_accepted(&self) -> anyhow::Result<bool> {
         let Some(password) = &self.settings.k3s.token else { return Ok(true) };
-        let server = *self.password_server.borrow();
-        let base = server_url(server.context("none serves")?);
+        let server = (*self.password_server.borrow()).context("none serves")?;
+        let base = server_url(server);
         let api = SupervisorApi::new(&self.http);
 
         let bundle = api.cacerts(&base).await.into_result()?;

@@ -18,7 +18,7 @@ use muster_core::identity::successor;
 use muster_core::k3s::ConfigFile;
 use muster_core::k3s::fault::K3sFault;
 use muster_core::ledger::{Data, Record};
-use muster_core::types::{Known, Rule, Unread, Why, chain, lock};
+use muster_core::types::{Known, Rule, Secret, Unread, Why, chain, lock};
 use muster_discovery::{Discovery, DiscoveryInputs, GroupSize, SourceInputs};
 use muster_gossip::{DirectoryKeys, Gossip, GossipConfig, GossipKeys, GroupNetwork, Network, UdpNetwork};
 use muster_k3s::Paths;
@@ -42,7 +42,7 @@ use super::health::Health;
 use super::host::duplicates::{Duplicates, fingerprint};
 use super::k3s::K3s;
 use super::k3s::supervisors::Supervisors;
-use super::listen::{Listener, Route, route};
+use super::listen::{Listener, Route, any_address, route};
 use super::node::Node;
 use super::old_tokens::OldTokens;
 pub(crate) use super::old_tokens::gossip_keys;
@@ -62,19 +62,7 @@ use crate::adopt::settings::ADDRESSES;
 /// The first failure. Everything opened before it is closed again.
 pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<RealWorld, Why> {
     let settings = &loaded.settings;
-    // A cluster member must keep its name and address, which are in k3s's configuration, so that must be readable.
-    if let Known::Unknown(unread) = fs::known_bytes(&Paths::of(settings).config())
-        && read_saved_record(settings).is_some_and(|record| record.is_member())
-    {
-        return Err(K3sFault::Unreadable(unread).why());
-    }
-    let member_name = read_member_name(settings);
-    if member_name.is_none() && settings.node_name.is_none() {
-        let is_member = read_saved_record(settings).is_some_and(|record| record.is_member());
-        ensure_k3s_config_parses(&Paths::of(settings), is_member)
-            .map_err(|unread| K3sFault::Unreadable(unread).why())?;
-    }
-    let name = member_name.map_or_else(|| node_name(settings), Ok)?;
+    let name = choose_name(settings)?;
     // Use a blocking thread, because the peers' names may take seconds to resolve.
     let settings_copy = settings.clone();
     let peer_hints = tokio::task::spawn_blocking(move || find_peer_hints(&settings_copy))
@@ -87,11 +75,8 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
     let init = match systemd::detect() {
         Known::Yes(init) => init,
         Known::Absent => {
-            return Err(Why::new(
-                Rule::NoInitSystem,
-                "neither systemd nor OpenRC runs here",
-                "k3s runs as a service of one of them",
-            ));
+            let next = "k3s runs as a service of one of them";
+            return Err(Why::new(Rule::NoInitSystem, "neither systemd nor OpenRC runs here", next));
         }
         Known::Unknown(unread) => {
             return Err(Why::new(Rule::NoInitSystem, unread.to_string(), "Muster looks again by itself"));
@@ -105,12 +90,30 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
     // Commands pass their requests to Muster as files. Wake the loop as soon as such a file is written.
     let mut request_names = Vec::from_iter(list.requests.iter().map(|request| request.name));
     request_names.push(crate::revisions::REQUEST.name);
-    real.request_watch = requests::watch(settings, request_names, &real.wake)
-        .inspect_err(
-            |error| tracing::warn!(%error, "inotify has failed, so commands take a few seconds longer"),
-        )
-        .ok();
+    match requests::watch(settings, request_names, &real.wake) {
+        Ok(watch) => real.request_watch = Some(watch),
+        Err(error) => tracing::warn!(%error, "inotify has failed, so commands take a few seconds longer"),
+    }
     Ok(real)
+}
+
+/// The node's name. Fails while a configuration file of k3s that may hold the name cannot be read.
+fn choose_name(settings: &Settings) -> Result<String, Why> {
+    let paths = Paths::of(settings);
+    let is_member = || read_saved_record(settings).is_some_and(|record| record.is_member());
+    // A cluster member must keep its name and address, which are in k3s's configuration, so that must be readable.
+    if let Known::Unknown(unread) = fs::known_bytes(&paths.config())
+        && is_member()
+    {
+        return Err(K3sFault::Unreadable(unread).why());
+    }
+    if let Some(name) = read_member_name(settings) {
+        return Ok(name);
+    }
+    if settings.node_name.is_none() {
+        ensure_k3s_config_parses(&paths, is_member()).map_err(|unread| K3sFault::Unreadable(unread).why())?;
+    }
+    node_name(settings)
 }
 
 pub(super) struct MachineSetup {
@@ -126,9 +129,9 @@ pub(super) async fn assemble(
     loaded: &Loaded,
     flags: &Flags,
     list: &DriverList,
-    MachineSetup { name, address_choice: chosen, peer_hints: peers, init, network }: MachineSetup,
+    MachineSetup { name, address_choice, peer_hints, init, network }: MachineSetup,
 ) -> Result<(RealWorld, Vec<Route>), Why> {
-    let (settings, address) = (&loaded.settings, chosen.ip);
+    let (settings, address) = (&loaded.settings, address_choice.ip);
     let ledger = open_ledger(settings)?;
     let id = ledger.key().id().clone();
     let gossip_signer = signer(&ledger)?;
@@ -153,7 +156,7 @@ pub(super) async fn assemble(
     let mut real = RealWorld {
         settings: settings.clone(),
         loaded: loaded.clone(),
-        node: Node { id, name, address, second: chosen.second, peers },
+        node: Node { id, name, address, second: address_choice.second, peers: peer_hints },
         address_watch: Default::default(),
         ledger,
         memory: Memory::new(started),
@@ -166,7 +169,7 @@ pub(super) async fn assemble(
             claim: None,
             is_outdated: false,
             parameters: Arc::new(settings.parameters().into()),
-            duplicates: Duplicates::new(settings, &chosen.interface),
+            duplicates: Duplicates::new(settings, &address_choice.interface),
             supervisors: Supervisors::new(&http),
             listener: Listener::new(&wake),
         },
@@ -279,9 +282,12 @@ pub(super) fn choose_address(
 /// The addresses with which Muster has set k3s up on this machine, if it has. They are kept, because a member that
 /// changed its address would have to join again.
 pub(super) fn read_configured_addresses(settings: &Settings) -> Vec<IpAddr> {
-    let file = read_generated_config(settings, |data| !matches!(data, Data::None | Data::Discarding { .. }));
-    let adopted = || ADDRESSES.read(&settings.state_dir).assume_absent("damage is reported elsewhere");
-    file.as_ref().map(addresses).or_else(adopted).unwrap_or_default()
+    let has_k3s_data = |data: &Data| !matches!(data, Data::None | Data::Discarding { .. });
+    if let Some(file) = read_generated_config(settings, has_k3s_data) {
+        return addresses(&file);
+    }
+    // A k3s that Muster has adopted keeps its addresses, too.
+    ADDRESSES.read(&settings.state_dir).assume_absent("damage is reported elsewhere").unwrap_or_default()
 }
 
 fn addresses(file: &ConfigFile) -> Vec<IpAddr> {
@@ -294,7 +300,7 @@ fn read_operators_config(settings: &Settings) -> Option<ConfigFile> {
 
 /// The name with which k3s is set up on this machine. A member keeps it when its host gets another one: its
 /// Node, and the volumes that are bound to it, have that name. It also keeps it when its data is moved aside.
-/// A machine that has never joined keeps no name, because it may have been renamed to resolve a conflict.
+/// `None` if `node-name` is set, or if the machine has never joined: it may have been renamed to resolve a conflict.
 pub(crate) fn read_member_name(settings: &Settings) -> Option<String> {
     let is_member = |data: &Data| {
         matches!(data, Data::Provisional { .. } | Data::Member { .. } | Data::Recovering { .. })
@@ -342,13 +348,14 @@ fn find_peer_hints(settings: &Settings) -> netif::PeerHints {
             Seed::Name(name, port) => names.push((name.clone(), *port)),
         }
     }
-    let configured =
+    let names_for_system_resolver =
         settings.discovery.dns.iter().filter(|dns| dns.servers.is_empty()).flat_map(|dns| &dns.names);
     // A name that begins with an underscore is an SRV record, and not a host.
-    let hosts = configured.filter(|name| !name.starts_with('_'));
+    let hosts = names_for_system_resolver.filter(|name| !name.starts_with('_'));
     names.extend(hosts.map(|name| (name.clone(), settings.gossip_port)));
-    peers.resolved = resolved(&names, RESOLVE_TIMEOUT);
-    // If only names lead to peers, the choice of an address may wait for them: no cluster can form before anyway.
+    peers.resolved = resolve_all(&names, RESOLVE_TIMEOUT);
+    // The choice of an address waits until `peers.names` resolve. That costs nothing if the founders have no other
+    // way to find each other, because no cluster can form until then.
     if settings.founders > 1 && !settings.discovery.has_any_source() {
         peers.names = names.into_iter().map(|(name, _)| name).collect();
     }
@@ -364,7 +371,7 @@ fn find_peer_hints(settings: &Settings) -> netif::PeerHints {
 }
 
 /// Resolves names, with a common timeout.
-fn resolved(names: &[(String, u16)], timeout: Duration) -> Vec<SocketAddr> {
+fn resolve_all(names: &[(String, u16)], timeout: Duration) -> Vec<SocketAddr> {
     let (found, answers) = std::sync::mpsc::channel();
     for name in names {
         let (name, found) = (name.clone(), found.clone());
@@ -450,12 +457,11 @@ async fn start_gossip(
     let generation = next_generation().map_err(|error: Box<dyn std::error::Error + Send + Sync>| {
         ledger_unwritable(chain(error.as_ref()))
     })?;
-    let any: IpAddr = if address.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() };
     let config = GossipConfig {
         cluster: settings.cluster.clone(),
         generation,
         next_generation: Arc::new(next_generation),
-        listen: SocketAddr::new(any, settings.gossip_port),
+        listen: SocketAddr::new(any_address(address), settings.gossip_port),
         advertise: SocketAddr::new(address, settings.gossip_port),
         keys: gossip_keys(settings),
         directory: directory_keys(settings),
@@ -465,11 +471,8 @@ async fn start_gossip(
         network,
     };
     Gossip::start(config).await.map_err(|error| {
-        Why::new(
-            Rule::GossipPortTaken,
-            chain(&error),
-            "free the port, or set gossip-port on every machine; tried again by itself",
-        )
+        let next = "free the port, or set gossip-port on every machine; tried again by itself";
+        Why::new(Rule::GossipPortTaken, chain(&error), next)
     })
 }
 
@@ -512,16 +515,15 @@ fn directory_keys(settings: &Settings) -> Option<DirectoryKeys> {
     let Some(keys) = settings.cluster_keys() else {
         return Some(DirectoryKeys::of_worker(workers.directory));
     };
-    let previous = settings.previous_token.as_ref();
-    let previous_key =
-        previous.map(|token| *ClusterKeys::derive(&settings.cluster, token).worker_gossip.expose());
-    let open = previous_key.into_iter().collect();
-    // A worker that polls with an older token is told so, and then asks for the new one.
-    let mut retired = Vec::new();
-    for older in successor::password_sources(settings.token.cluster()?).iter().skip(1) {
-        retired.push(*ClusterKeys::derive(&settings.cluster, older).worker_gossip.expose());
-    }
-    let ring = GossipKeys { seal: *workers.gossip.expose(), open, retired };
+    let worker_key = |token: &Secret| *ClusterKeys::derive(&settings.cluster, token).worker_gossip.expose();
+    let token = settings.token.cluster()?;
+    let ring = GossipKeys {
+        seal: *workers.gossip.expose(),
+        open: settings.previous_token.iter().map(worker_key).collect(),
+        // A worker that polls with an older token is told so, and then asks for the new one. The first entry is
+        // skipped, because it is the source of the current passwords.
+        retired: successor::password_sources(token).iter().skip(1).map(worker_key).collect(),
+    };
     DirectoryKeys::of_member(ring, keys.directory.expose())
 }
 

@@ -78,15 +78,15 @@ impl Sensor for Search {
     const MAX_AGE: Duration = Duration::from_secs(60);
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        let chosen_backup = None;
-        output.publish(Some(match self.store.read_contents(chosen_backup, &mut self.cache).await {
+        let contents = match self.store.read_contents(/* chosen backup */ None, &mut self.cache).await {
             Ok(contents) => Known::Yes(contents.into()),
             Err(StoreError::Denied(cause)) => {
                 tracing::info!(cause, "this machine may not look for backups in the bucket");
                 StoreContents::when_access_denied(self.restores_automatically, cause)
             }
             Err(error) => Known::unknown("the bucket", error.to_string()),
-        }));
+        };
+        output.publish(Some(contents));
         SEARCH_INTERVAL
     }
 }

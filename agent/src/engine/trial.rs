@@ -21,17 +21,16 @@ pub(crate) const RUNNING_WORKLOADS: StateFile<BTreeSet<String>> =
     StateFile::json("k3s-working.json", LEARNED_AGAIN);
 
 impl RealWorld {
+    /// Collects the facts for a trial. It takes the result of a finished check, so each result is returned only once.
     pub(crate) fn read_trial(&mut self) -> TrialReading {
         let node = self.k3s.facts().and_then(|facts| facts.endpoints.yes()?.node.yes());
         let read_saved_workloads = || RUNNING_WORKLOADS.read(&self.settings.state_dir);
         let check = self.health.workload_check.poll().map(|check| (check, read_saved_workloads()));
-        let untested_settings = self.k3s.last_good.find_untested_settings();
-        let settings_version = self.k3s.last_good.written.version();
         TrialReading {
             kubelet_release: node.and_then(|node| node.kubelet_version.clone()),
             check,
-            untested_settings,
-            settings_version,
+            untested_settings: self.k3s.last_good.find_untested_settings(),
+            settings_version: self.k3s.last_good.written.version(),
         }
     }
 
@@ -56,6 +55,7 @@ impl RealWorld {
                 Ok(api) => workloads::check(&api, role, &node).await.map_err(|cause| format!("{cause:#}")),
                 Err(missing) => Err(missing.to_string()),
             };
+            // The same pod list also gives the pods' grace periods, and the pod that is stuck, if any.
             if let Ok(workloads) = &found {
                 GracePeriods::save(&run_dir, &workloads.grace_seconds);
                 lock(&stuck_pod).clone_from(&workloads.stuck_pod);

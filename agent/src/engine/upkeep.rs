@@ -13,6 +13,7 @@ use super::report::vitals::VitalsSensor;
 use crate::engine::requests;
 
 impl RealWorld {
+    /// Brings the files on disk up to date: the facts about k3s, the gate's permit, and the operators' requests.
     pub(super) fn save_facts(&mut self, seen: &Observed) {
         // Each of these writes a fact about k3s to disk, so that it survives a restart of Muster.
         self.k3s.save_permanent();
@@ -29,6 +30,11 @@ impl RealWorld {
         if let Some(server_verdicts) = &seen.heal.server_verdicts {
             self.reporter.decisions.note_verdicts(server_verdicts);
         }
+        self.update_requests(seen);
+    }
+
+    /// Deletes the requests that have expired or finished, and saves an order to leave as a new one.
+    fn update_requests(&mut self, seen: &Observed) {
         requests::delete_expired(&self.settings.state_dir, &self.settings.run_dir, &seen.record);
         for feature_request in &self.drivers.list.requests {
             (feature_request.delete_expired)(&self.settings.state_dir, &seen.record);
@@ -53,21 +59,15 @@ impl RealWorld {
         // The survey is the task that reads the cluster's state for healing. The surveyor is its API client.
         let surveyor = self.surveyor();
         let members = seen.own_members();
+        let peers = &seen.peers.peers;
+        let terminated = list_terminated_names(peers, &seen.discovery.terminated, &seen.heal.instances);
+        let may_have_machine_without_node =
+            peers.values().any(|peer| counts_as_gone_without_node(&seen.heal, peer));
         let survey_input = SurveyInput {
             member_addresses: members.iter().filter_map(|member| member.address).collect(),
             member_names: members.iter().map(|member| member.node.clone()).collect(),
-            terminated: list_terminated_names(
-                &seen.peers.peers,
-                &seen.discovery.terminated,
-                &seen.heal.instances,
-            )
-            .map(str::to_owned)
-            .collect(),
-            may_have_machine_without_node: seen
-                .peers
-                .peers
-                .values()
-                .any(|peer| counts_as_gone_without_node(&seen.heal, peer)),
+            terminated: terminated.map(str::to_owned).collect(),
+            may_have_machine_without_node,
             has_cloud: seen.heal.instances.own.is_some(),
             deletes_dead_agents: self.settings.healing.forget_agents_after.is_some(),
             pod_networks: self.settings.k3s.cluster_cidr.clone(),

@@ -82,7 +82,8 @@ impl Driver for AddOnDriver {
         let previous = std::mem::replace(&mut self.preconditions, find_preconditions(seen, context.settings));
         let Some(preconditions) = &self.preconditions else {
             self.spreader = Spreader::default();
-            return self.probe.stop();
+            self.probe.stop();
+            return;
         };
         if previous.as_ref() != Some(preconditions) {
             self.pace.send_replace(Pace {
@@ -92,14 +93,17 @@ impl Driver for AddOnDriver {
             });
         }
 
-        // Drop a reading that needs no step. Otherwise, new preconditions could act on it when it is a minute old.
+        // Drop a reading that needs no step. Otherwise a later change of the preconditions could lead to a step that
+        // is based on it when it is a minute old.
         if let Some(objects) = &self.objects
             && self.spreader.list_steps(preconditions, &objects.seen).is_empty()
         {
-            // The sensor may have stored a newer reading meanwhile, which must stay.
-            self.probe
-                .output
-                .amend(|(_, stored)| drop(stored.take_if(|stored| Arc::ptr_eq(stored, objects))));
+            self.probe.output.amend(|(_, stored)| {
+                // The sensor may have stored a newer reading meanwhile, which must stay.
+                if stored.as_ref().is_some_and(|stored| Arc::ptr_eq(stored, objects)) {
+                    *stored = None;
+                }
+            });
         }
         self.probe.run_if(true, || AddOnSensor { reader: context.reader(), pace: self.pace.subscribe() });
     }
@@ -143,14 +147,14 @@ impl Sensor for AddOnSensor {
     /// When the reading began, and what it found.
     type Reading = (Instant, Option<Arc<AddOnObjects>>);
 
-    /// Reads once, and waits for the interval or a new `Pace`. Returns the further delay before the next reading.
+    /// Reads once. Unlike other sensors, it waits out the interval itself, so that a new `Pace` can cut it short.
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
         let began_at = clock::now();
         let pace = *self.pace.borrow_and_update();
-        let objects = self
-            .read_objects()
-            .await
-            .inspect_err(|error| tracing::debug!("the add-ons were not read: {error:#}"));
+        let objects = self.read_objects().await;
+        if let Err(error) = &objects {
+            tracing::debug!("the add-ons were not read: {error:#}");
+        }
         output.update(|reading| {
             let wakes_loop = objects.is_ok();
             *reading = (began_at, objects.ok().map(Arc::new));
@@ -162,6 +166,7 @@ impl Sensor for AddOnSensor {
         match timeout(interval, self.pace.changed()).await {
             Ok(Ok(())) => self.pace.borrow().delay,
             Ok(Err(_closed)) => STEADY_INTERVAL,
+            // The whole interval has passed, so the next reading is due at once.
             Err(_elapsed) => Duration::ZERO,
         }
     }

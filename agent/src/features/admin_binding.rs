@@ -29,9 +29,9 @@ impl Sensor for BindingSensor {
     type Reading = BoundSubject;
 
     async fn read(&mut self, output: &Output<BoundSubject>) -> Duration {
-        let bound = async { read_bound_group(&self.0.kube().required(NO_ADMIN_CERTIFICATE)?).await }.await;
         // The last reading stays after a failure, because each step reads the binding again.
-        let Ok(bound) = bound else { return RETRY_DELAY };
+        let Ok(api) = self.0.kube().required(NO_ADMIN_CERTIFICATE) else { return RETRY_DELAY };
+        let Ok(bound) = read_bound_group(&api).await else { return RETRY_DELAY };
         output.publish(bound);
         INTERVAL
     }

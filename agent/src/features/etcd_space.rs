@@ -110,8 +110,10 @@ impl Driver for SpaceDriver {
         if let Some(attempt) = context.last_attempt::<SpaceStep>()
             && !attempt.is_running()
         {
-            // Stopping the probe discards its reading. Even a failed step may have changed the database.
-            if self.seen.running.take().is_some() {
+            // A step has just ended. Even a failed one may have changed the database, so stop the probe, which
+            // discards its reading.
+            if self.seen.running.is_some() {
+                self.seen.running = None;
                 self.probe.stop();
             }
             self.seen.is_backing_off = !attempt.may_retry(tick.now);
@@ -157,11 +159,14 @@ impl Driver for SpaceDriver {
             etcd.in_use_bytes = Some(usage.in_use);
             etcd.quota_bytes = Some(usage.quota);
             etcd.alarms.retain(|alarm| alarm != "NOSPACE");
-            etcd.alarms.extend(self.seen.has_alarm().then(|| "NOSPACE".to_owned()));
+            if self.seen.has_alarm() {
+                etcd.alarms.push("NOSPACE".to_owned());
+            }
         }
 
-        if self.failure.is_some() {
-            status.vitals.etcd.get_or_insert_default();
+        // A failure is shown even if nothing else is known about etcd.
+        if self.failure.is_some() && status.vitals.etcd.is_none() {
+            status.vitals.etcd = Some(Default::default());
         }
         let Some(etcd) = &mut status.vitals.etcd else { return };
         // `largest` is measured only if the data is still near the quota after a compaction.
@@ -194,13 +199,11 @@ async fn run_step(step: Admitted<SpaceStep>, reader: Reader, quota: u64) -> anyh
         SpaceStep::Defragment => {
             etcd.compact().await?;
             // etcd writes a second file before it deletes the first.
-            let needed = etcd.read_space(quota).await?.usage.in_use;
+            let needed_bytes = etcd.read_space(quota).await?.usage.in_use;
+            let needed_mib = needed_bytes / (1024 * 1024);
             if let Known::Yes(free_mib) = disk_free(&database) {
-                ensure!(
-                    free_mib > needed >> 20,
-                    "defragmentation needs {} of free disk space",
-                    mebibytes(needed)
-                );
+                let needed = mebibytes(needed_bytes);
+                ensure!(free_mib > needed_mib, "defragmentation needs {needed} of free disk space");
             }
             etcd.defragment().await?;
         }

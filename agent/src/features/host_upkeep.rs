@@ -59,6 +59,7 @@ impl Sensor for HostPortCheck {
 pub(super) struct UpkeepDriver {
     check: Probe<HostCheck>,
     ports: Probe<HostPortCheck>,
+    /// The history of drifts and repairs, from which the backoffs and the warnings follow.
     upkeep: Upkeep,
 }
 
@@ -83,7 +84,10 @@ impl Driver for UpkeepDriver {
             pod_index: 0,
         });
 
-        let Some(wanted) = context.host_profile() else { return self.check.stop() };
+        let Some(wanted) = context.host_profile() else {
+            self.check.stop();
+            return;
+        };
         self.check.run_if(checks_for_drift(seen), || HostCheck {
             tree: Tree::new(&context.k3s().paths.root),
             wanted,
@@ -99,7 +103,9 @@ impl Driver for UpkeepDriver {
         if *step.get() == CorrectHost::HostPorts {
             let paths = controls.k3s().paths.clone();
             let work = async move { host_ports::restore_all(&paths.root, &paths.data_dir).await };
-            return Ok(controls.start_job(work, |driver: &mut Self, ()| driver.ports.output.publish(false)));
+            let on_restored =
+                |driver: &mut Self, ()| driver.ports.output.publish(/* is_flushed */ false);
+            return Ok(controls.start_job(work, on_restored));
         }
 
         // The profile (what k3s needs of this host) is missing until the host is prepared: nothing to correct yet.
@@ -108,9 +114,8 @@ impl Driver for UpkeepDriver {
         let mut machine = LocalMachine::live(&controls.settings.state_dir);
 
         let work = async move {
-            repair(&mut machine, &wanted, &in_backoff)
-                .await
-                .context("the settings of this host were not corrected")
+            let result = repair(&mut machine, &wanted, &in_backoff).await;
+            result.context("the settings of this host were not corrected")
         };
         Ok(controls.start_job(work, Self::record_result))
     }

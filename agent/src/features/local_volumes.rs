@@ -1,6 +1,6 @@
 //! Lists the PersistentVolumeClaims whose data is on one machine's disk, records which machine holds each, and
-//! replaces expendable ones whose machine is gone. Only `peer.claim` and `context.claim()` are not PVCs: they are
-//! the state that a machine gossips.
+//! replaces expendable ones whose machine is gone. A "claim" here is a PVC, except in `peer.claim` and
+//! `context.claim()`, which are the state that a machine gossips.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,11 +39,9 @@ impl Driver for VolumeDriver {
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> LocalVolumes {
         let node = context.k3s().node();
+        let list = self.probe.get(tick.now).map(|list| add_machines(ClaimList::clone(&list), context));
         LocalVolumes {
-            list: self
-                .probe
-                .get(tick.now)
-                .map(|list| Arc::new(add_machines(ClaimList::clone(&list), context))),
+            list: list.map(Arc::new),
             is_unconfirmed: node.yes().is_some_and(|node| !node.annotations.contains_key(LOCAL_CLAIMS)),
             claims_on_own_node: node.map(read_recorded_claims),
         }
@@ -57,10 +55,10 @@ impl Driver for VolumeDriver {
             seen.peers.peers.values().filter(|peer| !peer.live && peer.claim.instance.is_some()).count();
         let has_newly_unreachable = unreachable > self.unreachable_count;
         self.unreachable_count = unreachable;
-        // The lister wakes, and lists at once, whenever this closure returns true.
-        self.is_urgent.send_if_modified(|last| {
-            std::mem::replace(last, is_urgent) != is_urgent || has_newly_unreachable
-        });
+        // Every send makes the lister list at once, even if the value is the same.
+        if has_newly_unreachable || *self.is_urgent.borrow() != is_urgent {
+            self.is_urgent.send_replace(is_urgent);
+        }
 
         let lister = || Lister { reader: context.reader(), is_urgent: self.is_urgent.subscribe() };
         self.probe.run_if(seen.core.serves(), lister);
@@ -139,11 +137,16 @@ impl Sensor for Lister {
                 Ok(list) => output.publish(Some(Arc::new(ClaimList { is_recent, ..list }))),
                 Err(error) => {
                     tracing::warn!(error = %chain(&error), "the volumes were not listed");
-                    output.amend(|last| drop(last.take_if(|list| list.is_recent)));
+                    output.amend(|last| {
+                        if last.as_ref().is_some_and(|list| list.is_recent) {
+                            *last = None;
+                        }
+                    });
                 }
             }
         }
 
+        // Wait out the interval here, so that the driver can cut it short. The caller then need not wait.
         let interval = if is_recent { URGENT_INTERVAL } else { INTERVAL };
         match timeout(interval, self.is_urgent.changed()).await {
             Ok(Err(_closed)) => INTERVAL,

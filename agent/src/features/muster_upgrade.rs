@@ -29,6 +29,7 @@ use crate::engine::requests::{self, RequestFile};
 
 pub(crate) const MAX_PROGRAM_BYTES: usize = 128 << 20;
 const DIRECTORY: &str = "programs";
+const NO_CAUSE: &str = "";
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 impl requests::Request for MusterProgress {
@@ -84,7 +85,7 @@ pub(crate) fn read_progress(state_dir: &Path, record: &Record) -> Option<MusterP
     record.certificate.as_ref()?;
     let saved: MusterProgress = requests::read_unexpired(state_dir, record).ok()??;
     let is_done = has_caught_up(saved.stage, saved.release.compare_to_running_version());
-    Some(if is_done { saved.release.into_progress(MusterStage::Done, "") } else { saved })
+    Some(if is_done { saved.release.into_progress(MusterStage::Done, NO_CAUSE) } else { saved })
 }
 
 /// Whether a package, an image or an operator has made the upgrade needless. A machine that skipped the upgrade is
@@ -116,7 +117,7 @@ impl Driver for MusterDriver {
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
         Ok(match step.into_inner() {
-            MusterStep::Fetch { release, from } => self.fetch_muster(controls, *release, &from),
+            MusterStep::Fetch { release, from } => self.download(controls, *release, &from),
             MusterStep::Try => self.begin_trial(controls),
         })
     }
@@ -133,12 +134,7 @@ impl Driver for MusterDriver {
 
 impl MusterDriver {
     /// Saves the result of the finished download of `release`, or else starts that download.
-    fn fetch_muster(
-        &mut self,
-        controls: &mut Controls<'_>,
-        release: MusterRelease,
-        from: &[IpAddr],
-    ) -> Outcome {
+    fn download(&mut self, controls: &mut Controls<'_>, release: MusterRelease, from: &[IpAddr]) -> Outcome {
         // Refuse if the progress file is unreadable, because it may record that this release has failed here.
         if let Known::Unknown(unread) = requests::read::<MusterProgress>(&controls.settings.state_dir) {
             return Outcome::Refused(unread.to_string());
@@ -173,7 +169,7 @@ impl MusterDriver {
         let Some(saved) = saved.filter(|saved| saved.stage == MusterStage::Ready) else {
             return Outcome::AlreadySo;
         };
-        let outcome = save_progress(context, &saved.release.into_progress(MusterStage::Trial, ""));
+        let outcome = save_progress(context, &saved.release.into_progress(MusterStage::Trial, NO_CAUSE));
         self.begins_trial = outcome == Outcome::Done;
         outcome
     }
@@ -184,6 +180,19 @@ fn save_progress(context: &Context<'_>, progress: &MusterProgress) -> Outcome {
     saved.map_or_else(Outcome::failed, |()| Outcome::Done)
 }
 
+/// How the running binary was installed, which decides whether `release` may replace it.
+fn classify_installation(release: &MusterRelease) -> Installed {
+    let running = fs::own_program().unwrap_or_default();
+    match sum_for_own_arch(release) {
+        None => Installed::OtherArchitecture,
+        Some(sum) if read_if_sum_matches(&running, sum).is_some() => Installed::Already,
+        _ if running == Path::new(PACKAGED_MUSTER) => Installed::ByPackage,
+        _ if is_read_only(&running) => Installed::ReadOnly,
+        _ if running != program("muster") => Installed::ByHand,
+        _ => Installed::ByUp,
+    }
+}
+
 struct Download {
     http: Arc<Http>,
     state_dir: PathBuf,
@@ -191,9 +200,23 @@ struct Download {
 }
 
 impl Download {
-    /// Deletes older binaries, and fetches those of all CPU architectures, because this machine may become a
-    /// server that others fetch from. Only a failure for its own architecture counts.
+    /// Fetches the binaries of all CPU architectures, because this machine may become a server that others fetch
+    /// from. Only a failure for its own architecture counts.
     async fn run(self, release: MusterRelease) -> MusterProgress {
+        self.delete_other_programs(&release);
+        let mut failure = None;
+        for sum in release.sums.values() {
+            if let Err(cause) = self.fetch(sum).await
+                && sum_for_own_arch(&release) == Some(sum)
+            {
+                failure = failure.or(Some(format!("{cause:#}")));
+            }
+        }
+        let installed = classify_installation(&release);
+        progress_after_fetch(release, installed, failure.as_deref())
+    }
+
+    fn delete_other_programs(&self, release: &MusterRelease) {
         let directory = self.state_dir.join(DIRECTORY);
         let names = fs::known_names(&directory).assume_absent("old binaries are then not deleted");
         for name in &names.unwrap_or_default() {
@@ -203,23 +226,6 @@ impl Download {
                 tracing::debug!(error = %chain(&error), "an older program was not deleted");
             }
         }
-        let mut failure = None;
-        for sum in release.sums.values() {
-            let fetched = self.fetch(sum).await;
-            if sum_for_own_arch(&release) == Some(sum) {
-                failure = failure.or(fetched.err());
-            }
-        }
-        let running = fs::own_program().unwrap_or_default();
-        let installed = match sum_for_own_arch(&release) {
-            None => Installed::OtherArchitecture,
-            Some(sum) if read_if_sum_matches(&running, sum).is_some() => Installed::Already,
-            _ if running == Path::new(PACKAGED_MUSTER) => Installed::ByPackage,
-            _ if is_read_only(&running) => Installed::ReadOnly,
-            _ if running != program("muster") => Installed::ByHand,
-            _ => Installed::ByUp,
-        };
-        progress_after_fetch(release, installed, failure.map(|cause| format!("{cause:#}")).as_deref())
     }
 
     async fn fetch(&self, sum: &str) -> anyhow::Result<()> {
@@ -233,7 +239,8 @@ impl Download {
             let request = HttpRequest::anonymous(&url, TIMEOUT, MAX_PROGRAM_BYTES);
             cause = match self.http.get(&request).await {
                 Ok(answer) if sum_of(&answer.body) == sum => {
-                    return Ok(save_program(&self.state_dir, &answer.body).map(drop)?);
+                    save_program(&self.state_dir, &answer.body)?;
+                    return Ok(());
                 }
                 Ok(_) => anyhow!("{server} has no file with its checksum"),
                 Err(error) => error.into(),

@@ -140,9 +140,10 @@ impl Driver for PoolDriver {
             let mut outcome = Ok(());
             for name in names {
                 let Some(node) = api.node(&name).await.into_result()? else { continue };
-                match api.update_node(&wanted.for_node(&node)).await {
-                    Err(error) if !is_conflict(&error) => outcome = Err(error),
-                    _ => {}
+                if let Err(error) = api.update_node(&wanted.for_node(&node)).await
+                    && !is_conflict(&error)
+                {
+                    outcome = Err(error);
                 }
             }
             outcome

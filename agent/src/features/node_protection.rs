@@ -24,7 +24,8 @@ struct PolicyCheck {
 }
 
 impl PolicyCheck {
-    async fn is_in_force(&mut self) -> anyhow::Result<bool> {
+    /// Whether the policy is installed and enforced. The latter is tested with a write, and then remembered.
+    async fn check_policy(&mut self) -> anyhow::Result<bool> {
         let api = self.reader.kube().required(NO_ADMIN)?;
         if !api.is_policy_installed().await? {
             return Ok(false);
@@ -40,7 +41,8 @@ impl Sensor for PolicyCheck {
 
     async fn read(&mut self, output: &Output<bool>) -> Duration {
         // The error may be dropped, because `perform` then makes the same requests and reports their failure.
-        output.publish(!self.is_in_force().await.unwrap_or(false));
+        let is_confirmed = self.check_policy().await.unwrap_or(false);
+        output.publish(!is_confirmed);
         CHECK_INTERVAL
     }
 }

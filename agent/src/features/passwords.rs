@@ -13,11 +13,12 @@ use muster_k3s::config::spec;
 use muster_k3s::etcd::bootstrap;
 use muster_sys::edge::clock;
 
+use crate::engine::client::Reader;
 use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Supplies, Tick};
 
-/// The pause between two readings during a change. etcd writes its database file every 100 ms, and k3s reads
-/// that file at its start. So an entry that two readings have shown outlasts a power cut.
+/// The pause between two readings during a rotation. k3s starts from etcd's database file, which etcd writes every
+/// 100 ms. An entry that two readings this far apart have shown is therefore in that file, even after a power cut.
 const CHANGE_INTERVAL: Duration = Duration::from_secs(2);
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -28,6 +29,11 @@ pub(super) struct PasswordDriver {
     last_ids: Option<BTreeSet<String>>,
     /// The IDs that both of the last two readings had, and that are therefore on disk.
     durable_ids: Option<BTreeSet<String>>,
+}
+
+async fn read_entry_ids(reader: &Reader) -> Option<BTreeSet<String>> {
+    let entries = reader.etcd().ok()?.bootstrap_entries().await.ok()?;
+    Some(entries.into_keys().collect())
 }
 
 impl Driver for PasswordDriver {
@@ -42,17 +48,16 @@ impl Driver for PasswordDriver {
         if !k3s.password_history.was_rotated() {
             return Passwords::default();
         }
-        let has_only_newest = self.last_ids == Some([k3s.password_history.newest().id()].into());
-        let is_rotation_done = has_only_newest && self.durable_ids == self.last_ids;
+        let only_newest = Some(BTreeSet::from([k3s.password_history.newest().id()]));
+        let is_rotation_done = self.last_ids == only_newest && self.durable_ids == only_newest;
         let interval = if is_rotation_done { IDLE_INTERVAL } else { CHANGE_INTERVAL };
         // Only a voter reads the entries from its local etcd.
         if !tick.k3s.votes() {
             *self = Self::default();
         } else if self.read_at.is_none_or(|at| tick.now - at >= interval) {
-            let reader = context.reader();
-            let entries = async { reader.etcd().ok()?.bootstrap_entries().await.ok() }.await;
-            let ids: Option<BTreeSet<String>> = entries.map(|entries| entries.into_keys().collect());
-            let durable_ids = ids.as_ref().zip(self.last_ids.as_ref()).map(|(ids, before)| ids & before);
+            let ids = read_entry_ids(&context.reader()).await;
+            let both_readings = ids.as_ref().zip(self.last_ids.as_ref());
+            let durable_ids = both_readings.map(|(new, old)| new.intersection(old).cloned().collect());
             *self = Self { read_at: Some(clock::now()), last_ids: ids, durable_ids };
         }
         let ids = Some(PasswordsSeen {

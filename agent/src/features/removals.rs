@@ -80,20 +80,25 @@ impl Driver for RemovalDriver {
         }
         // The file counts only on a server, and only for its current cluster. A former server no longer reads the
         // ConfigMap, so its file would keep refusing a machine whose removal was cancelled.
-        let certificate =
-            if tick.record.is_member_server() { tick.record.certificate.as_ref() } else { None };
-        let saved =
-            self.saved.yes().filter(|saved| certificate.is_some_and(|own| own.ca_hash == saved.ca_hash));
+        let is_server = tick.record.is_member_server();
+        let mut saved_machines = Removals::default();
+        let mut is_file_unreadable = false;
+        if is_server && let Some(certificate) = &tick.record.certificate {
+            is_file_unreadable = self.saved.is_unknown();
+            if let Known::Yes(saved) = &self.saved
+                && saved.ca_hash == certificate.ca_hash
+            {
+                saved_machines = saved.machines.clone();
+            }
+        }
+
         self.listed = self.probe.get(tick.now);
+        let listed = self.listed.as_ref();
         RemovedMachines {
-            saved: saved.map(|saved| saved.machines.clone()).unwrap_or_default(),
-            is_file_unreadable: certificate.is_some() && self.saved.is_unknown(),
-            in_config_map: self.listed.as_ref().map(|listed| listed.removals.clone()),
-            unreadable_entries: self
-                .listed
-                .as_ref()
-                .map(|listed| listed.unreadable.clone())
-                .unwrap_or_default(),
+            saved: saved_machines,
+            is_file_unreadable,
+            in_config_map: listed.map(|listed| listed.removals.clone()),
+            unreadable_entries: listed.map(|listed| listed.unreadable.clone()).unwrap_or_default(),
         }
     }
 

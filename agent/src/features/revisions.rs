@@ -241,10 +241,11 @@ impl Driver for RevisionDriver {
 
     fn show(&mut self, seen: View<'_, ClusterSettings>, context: &Context<'_>, status: &mut Status) {
         // No step runs while another tool manages k3s. Commands still read the overview, so update it here.
-        if !std::mem::take(&mut self.has_stepped) {
+        if !self.has_stepped {
             self.step_failure = None;
             self.update_overview_and_wake(seen, context);
         }
+        self.has_stepped = false;
         status.revision = self.keeper.last_change();
         status.notes.extend(self.find_first_warning(seen.shared()));
     }
@@ -294,10 +295,10 @@ impl RevisionDriver {
             let stamp = copy.stamp.clone();
             self.keeper.take_request(seen, disk, copy)?;
             // Keep a refused request from a restore, because it is the only copy. A refused request from a command
-            // can go, because the command has already reported the refusal.
-            let is_from_command = stamp.stage == Stage::Rolling;
-            let is_refused = self.keeper.claim.refuses == Some(stamp);
-            if is_from_command || !is_refused {
+            // (which has the stage `Rolling`) can go, because the command has already reported the refusal.
+            let is_from_restore = stamp.stage != Stage::Rolling;
+            let must_keep = is_from_restore && self.keeper.claim.refuses == Some(stamp);
+            if !must_keep {
                 fs::remove(&REQUEST.path(state_dir))?;
             }
         }
@@ -314,13 +315,13 @@ impl RevisionDriver {
         let has_new_revision =
             self.keeper.stored().is_some_and(|copy| copy.in_force().number != loaded_number);
         if has_new_revision || self.files_read_at.is_none_or(|at| seen.now >= at + READ_FILES_INTERVAL) {
-            self.read_files(paths, seen);
+            self.refresh_from_files(paths, seen);
             self.files_read_at = Some(seen.now);
         }
         Ok(())
     }
 
-    fn read_image_release(&mut self, context: &Context<'_>) {
+    fn update_image_release(&mut self, context: &Context<'_>) {
         if context.settings.k3s.is_version_explicit {
             return;
         }
@@ -332,7 +333,7 @@ impl RevisionDriver {
     /// Updates the overview (a file that commands read), and wakes the loop if there is something new to gossip.
     fn update_overview_and_wake(&mut self, seen: View<'_, ClusterSettings>, context: &Context<'_>) {
         if seen.record.is_member_server() {
-            self.read_image_release(context);
+            self.update_image_release(context);
             self.write_overview(seen.shared(), &context.settings.run_dir);
         }
         if *seen.own != self.build_facts() {
@@ -341,9 +342,12 @@ impl RevisionDriver {
     }
 
     fn find_first_warning(&self, seen: View<'_>) -> Option<Why> {
-        let warning = self.step_failure.clone().or_else(|| self.keeper.find_warning(seen));
-        let file_warning = self.missing_file.as_ref().or(self.import_warning.as_ref());
-        warning.or_else(|| file_warning.cloned()).or_else(|| self.report_peer_lacking_files(seen))
+        self.step_failure
+            .clone()
+            .or_else(|| self.keeper.find_warning(seen))
+            .or_else(|| self.missing_file.clone())
+            .or_else(|| self.import_warning.clone())
+            .or_else(|| self.report_peer_lacking_files(seen))
     }
 
     fn report_peer_lacking_files(&self, seen: View<'_>) -> Option<Why> {
@@ -360,27 +364,22 @@ impl RevisionDriver {
     }
 
     fn list_files_lacking_on(&self, other: &Claim) -> Vec<String> {
+        let Some(theirs) = &other.restart.revision else { return Vec::new() };
+        let Some(their_files) = &theirs.files else { return Vec::new() };
         // Compare only if both have the same copy, because another copy may carry other files.
-        let their_files = other
-            .restart
-            .revision
-            .as_ref()
-            .filter(|their_revision| their_revision.stamp == self.keeper.claim.stamp)
-            .and_then(|their_revision| their_revision.files.as_ref());
+        if theirs.stamp != self.keeper.claim.stamp {
+            return Vec::new();
+        }
         let may_be_server = other.eligible || other.role == Role::Server;
-        their_files
-            .map(|their_files| {
-                local_files::list_missing_on_peer(&self.local_files, their_files, may_be_server)
-            })
-            .unwrap_or_default()
+        local_files::list_missing_on_peer(&self.local_files, their_files, may_be_server)
     }
 
     /// Reads this machine's settings and files, and updates the digests and names that it gossips for comparison.
-    fn read_files(&mut self, paths: &Paths, seen: View<'_>) {
+    fn refresh_from_files(&mut self, paths: &Paths, seen: View<'_>) {
         let is_server = seen.record.is_member_server();
         let loaded = &mut self.loaded;
-        if let Some(in_force) =
-            self.keeper.stored().map(Revisions::in_force).filter(|revision| **revision != loaded.revision)
+        if let Some(in_force) = self.keeper.stored().map(Revisions::in_force)
+            && *in_force != loaded.revision
         {
             Arc::make_mut(loaded).revision = in_force.clone();
         }
@@ -416,30 +415,30 @@ impl RevisionDriver {
         });
     }
 
-    fn write_overview(&mut self, seen: View<'_>, run_dir: &Path) {
-        let others = shared_settings::members(seen).map(|claim| Machine {
+    /// Another machine's entry in the overview.
+    fn describe_peer(&self, seen: View<'_>, claim: &Claim) -> Machine {
+        let theirs = claim.restart.revision.as_deref();
+        let their_digests = theirs.map_or("", |theirs| &theirs.digests);
+        let parts = list_differing_parts(&self.keeper.claim.digests, their_digests, claim.token.worker);
+        let mut differs = progress::list_differing_parameters(seen, claim);
+        differs.extend(parts.into_iter().map(str::to_owned));
+
+        Machine {
             name: claim.name.clone(),
             role: claim.role,
             // Sanitise the texts of another machine, because a command prints them.
-            revision: claim.restart.revision.as_deref().map(|their_revision| RevisionClaim {
-                cause: brief(&their_revision.cause),
-                overrides: brief(&their_revision.overrides),
-                ..their_revision.clone()
+            revision: theirs.map(|theirs| RevisionClaim {
+                cause: brief(&theirs.cause),
+                overrides: brief(&theirs.overrides),
+                ..theirs.clone()
             }),
-            differs: [
-                progress::list_differing_parameters(seen, claim),
-                list_differing_parts(
-                    &self.keeper.claim.digests,
-                    claim.restart.revision.as_ref().map_or("", |their_revision| &their_revision.digests),
-                    claim.token.worker,
-                )
-                .into_iter()
-                .map(str::to_owned)
-                .collect(),
-            ]
-            .concat(),
+            differs,
             lacks: self.list_files_lacking_on(claim),
-        });
+        }
+    }
+
+    fn write_overview(&mut self, seen: View<'_>, run_dir: &Path) {
+        let others = shared_settings::members(seen).map(|claim| self.describe_peer(seen, claim));
         let name = seen.node.name.clone();
         let revision = Some(self.keeper.claim.clone());
         let this_server =

@@ -1,6 +1,6 @@
 //! Compatibility tests against samples of the JSON that released versions wrote. No field may be removed, renamed,
 //! made mandatory or given another meaning. No closed list (an enum that rejects unknown values) may grow.
-//! `FIRST` and `SECOND` name two released sets of samples.
+//! `FIRST` and `SECOND` are the first two releases that have samples.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,6 +65,7 @@ pub(super) fn collect_lost_fields(path: &str, sample: &Value, written: &Value, f
     }
 }
 
+/// Each format's name, its round trip, and its samples from both releases.
 fn load_formats() -> Vec<(&'static str, RoundTrip, Vec<Value>)> {
     let mut samples: BTreeMap<String, Vec<Value>> =
         serde_json::from_str(&sample(FIRST, "fields.json")).unwrap();
@@ -114,32 +115,35 @@ fn find_strings(path: &str, pointer: &str, value: &Value, found: &mut Vec<(Strin
     }
 }
 
-/// The variants of each closed enum, by path. They are found by putting an unknown word in place of each string,
-/// and reading the expected variants from serde's error.
-fn closed_enums() -> BTreeMap<String, BTreeSet<String>> {
-    let mut closed_enums: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for (name, round_trip, samples) in
-        load_formats().into_iter().filter(|(name, ..)| !OPEN_FORMATS.contains(name))
-    {
+/// The variants of the closed list at `pointer`, if there is one. It puts an unknown word there, and reads the
+/// expected variants from serde's error.
+fn find_variants(sample: &Value, pointer: &str, round_trip: RoundTrip) -> Option<Vec<String>> {
+    let mut changed = sample.clone();
+    *changed.pointer_mut(pointer).unwrap() = "word-of-tomorrow".into();
+    let message = round_trip(&changed).err()?.to_string();
+    let (_, list) = message.split_once("unknown variant `word-of-tomorrow`, expected ")?;
+    // serde puts each variant in backticks.
+    Some(list.split('`').skip(1).step_by(2).map(str::to_owned).collect())
+}
+
+/// The variants of each closed list, by its dotted path.
+fn closed_lists() -> BTreeMap<String, BTreeSet<String>> {
+    let mut lists: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for (name, round_trip, samples) in load_formats() {
+        if OPEN_FORMATS.contains(&name) {
+            continue;
+        }
         for sample in samples {
             let mut positions = Vec::new();
             find_strings(name, "", &sample, &mut positions);
             for (path, pointer) in positions {
-                let mut changed = sample.clone();
-                *changed.pointer_mut(&pointer).unwrap() = "word-of-tomorrow".into();
-                let Err(error) = round_trip(&changed) else { continue };
-                let message = error.to_string();
-                let Some((_, list)) = message.split_once("unknown variant `word-of-tomorrow`, expected ")
-                else {
-                    continue;
-                };
-                // serde puts each variant in backticks.
-                let variants = list.split('`').skip(1).step_by(2).map(str::to_owned);
-                closed_enums.entry(path).or_default().extend(variants);
+                if let Some(variants) = find_variants(&sample, &pointer, round_trip) {
+                    lists.entry(path).or_default().extend(variants);
+                }
             }
         }
     }
-    closed_enums
+    lists
 }
 
 /// Tests the checks themselves, because a check that cannot fail proves nothing.
@@ -156,14 +160,10 @@ fn a_format_that_was_broken_is_noticed() {
     collect_lost_fields("x", &sample, &round_trip::<Later>(&sample).unwrap(), &mut found);
     assert_eq!(found, ["x.gone is gone", "x.name is gone"]);
     found.clear();
-    collect_lost_fields(
-        "x",
-        &sample,
-        &serde_json::json!({ "name": "node1", "votes": true, "gone": 1 }),
-        &mut found,
-    );
+    let retyped = serde_json::json!({ "name": "node1", "votes": true, "gone": 1 });
+    collect_lost_fields("x", &sample, &retyped, &mut found);
     assert_eq!(found, ["x.votes was \"yes\" and is true"]);
-    assert!(closed_enums()["ledger.data.is"].contains("member"), "closed lists are seen");
+    assert!(closed_lists()["ledger.data.is"].contains("member"), "closed lists are seen");
 }
 
 /// An older program refuses the whole file, or the whole claim, because of one unknown word.
@@ -171,7 +171,7 @@ fn a_format_that_was_broken_is_noticed() {
 fn no_closed_list_has_a_word_more_than_when_it_was_released() {
     let released: BTreeMap<String, BTreeSet<String>> =
         serde_json::from_str(&sample(FIRST, "closed.json")).unwrap();
-    for (path, words) in closed_enums() {
+    for (path, words) in closed_lists() {
         let Some(known) = released.get(&path) else {
             panic!("{path} takes only {words:?}: give the list a word for \"unknown\" (#[serde(other)])");
         };

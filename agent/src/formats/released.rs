@@ -35,7 +35,7 @@ fn read_ledger_json(state: &Path) -> serde_json::Value {
 
 #[test]
 fn a_released_ledger_opens_means_the_same_and_survives_a_downgrade() {
-    for (release, name, role, id, founder) in [
+    for (release, name, role, node_id, founder) in [
         (FIRST, "ledger-server.json", Role::Server, "dbebd9a0f6878c795b2640e3e2d105f8", "node2"),
         (FIRST, "ledger-agent.json", Role::Agent, "9c7df402942d1019c2768c14680aa23d", "node2"),
         (FIRST, "ledger-recovered.json", Role::Server, "dbebd9a0f6878c795b2640e3e2d105f8", "node2"),
@@ -56,7 +56,7 @@ fn a_released_ledger_opens_means_the_same_and_survives_a_downgrade() {
             product_uuid: None,
         };
         let mut ledger = Ledger::open(state.path(), "lab", &fingerprint).unwrap();
-        assert_eq!((ledger.key().id().as_str(), ledger.cloned_from), (id, None), "{name}");
+        assert_eq!((ledger.key().id().as_str(), ledger.cloned_from), (node_id, None), "{name}");
         let record = ledger.record().clone();
         let certificate = record.certificate.clone().unwrap();
         assert_eq!(record.data, Data::Member { role, cluster: certificate.cluster_id.clone() }, "{name}");
@@ -69,7 +69,7 @@ fn a_released_ledger_opens_means_the_same_and_survives_a_downgrade() {
             u64::from(name.contains("recovered"))
         );
 
-        // As long as the ledger has nothing new, the released program can read what this one writes.
+        // `next_generation` rewrites the file. After a downgrade, the released program must be able to read it.
         let generation = ledger.next_generation().unwrap();
         drop(ledger);
         let mut expected = before.clone();
@@ -84,11 +84,8 @@ fn a_released_ledger_opens_means_the_same_and_survives_a_downgrade() {
             let names = |value: &serde_json::Value| {
                 value.pointer(place).unwrap().as_object().unwrap().keys().cloned().collect::<Vec<_>>()
             };
-            assert_eq!(
-                names(&rewritten),
-                names(&expected),
-                "{name}: a field more makes the way back impossible"
-            );
+            let (written, released) = (names(&rewritten), names(&expected));
+            assert_eq!(written, released, "{name}: a field more makes the way back impossible");
         }
         assert_eq!(peek(state.path()).unwrap().unwrap().generation, generation);
     }
@@ -155,11 +152,8 @@ fn a_server_keeps_the_networks_and_the_datastore_of_its_cluster() {
         let loaded =
             load(root.path(), &Env::default(), &Flags::default()).unwrap_or_else(|errors| panic!("{errors}"));
         let rules: Vec<String> = loaded.list_warnings().iter().map(|why| why.rule.to_string()).collect();
-        (
-            loaded.settings.k3s.cluster_cidr,
-            loaded.settings.k3s.datastore.is_some(),
-            rules.contains(&"cluster-keeps".to_owned()),
-        )
+        let warns = rules.contains(&"cluster-keeps".to_owned());
+        (loaded.settings.k3s.cluster_cidr, loaded.settings.k3s.datastore.is_some(), warns)
     };
     assert_eq!(read(), ("10.42.0.0/16".to_owned(), false, false));
     let later = "k3s = { cluster-cidr = \"10.52.0.0/16\", datastore = { kind = \"postgres\", host = \"db\", password-file = \"/etc/muster/token\" } }";

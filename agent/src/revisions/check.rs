@@ -5,6 +5,7 @@ use std::path::Path;
 
 use anyhow::{bail, ensure};
 use muster_config::files::file_kinds::{FileKind, path_of};
+use muster_config::flag_files::NamedFile;
 use muster_config::{Env, Flags, Loaded, texts};
 use muster_core::config::Settings;
 use muster_core::config::revisions::Revision;
@@ -42,8 +43,9 @@ impl Checker<'_> {
         check_floating_address(&loaded.settings, self.paths, self.address)?;
 
         // A pruned file is one that the revision removes. It has no content, so only its path is checked.
+        let no_content = "";
         for name in revision.pruned_files() {
-            cluster_files::check(self.paths, &name, "")?;
+            cluster_files::check(self.paths, &name, no_content)?;
         }
 
         let explicit = explicit_settings(&self.paths.root, &self.env, self.flags);
@@ -68,7 +70,7 @@ impl Checker<'_> {
         // If the present settings do not load, there is nothing to compare with, and the revision may be the fix.
         let Ok(before) = load(&self.paths.root, &self.env, self.flags) else { return Ok(after) };
 
-        // Reject a suspicious value, unless it was suspicious before and this revision leaves it alone.
+        // Reject a doubtful value, unless it was doubtful before and this revision leaves it alone.
         let changed = before.revision.differences(revision);
         for doubt in &after.doubtful_values {
             let was_doubted = before.doubtful_values.iter().any(|earlier| earlier.key == doubt.key);
@@ -91,25 +93,12 @@ impl Checker<'_> {
             bail!(describe(&held.why));
         }
 
+        // Reject a setting that newly names a missing file.
         let missing_before = list_missing_files(self.paths, &before);
-        let missing =
-            list_missing_files(self.paths, &after).into_iter().find(|file| !missing_before.contains(file));
-        if let Some(file) = missing {
+        let missing_after = list_missing_files(self.paths, &after);
+        if let Some(file) = missing_after.iter().find(|file| !missing_before.contains(file)) {
+            let advice = advise_on_missing_file(self.paths, file);
             let path = file.path.display();
-            let advice = match file.name_in_revision(self.paths).as_deref().and_then(FileKind::of) {
-                Some(FileKind::AuditPolicy) => {
-                    "First run: muster config put FILE --as audit-policy".to_owned()
-                }
-                Some(FileKind::File) => format!("First run: muster config put FILE --as file --name {path}"),
-                Some(_) => format!("First run: muster config put FILE --as server-file --name {path}"),
-                None => {
-                    let kind = if file.is_for_agents { "file" } else { "server-file" };
-                    format!(
-                        "Muster carries no file to that place. Change the setting to /etc/muster/NAME, and first run: \
-                         muster config put FILE --as {kind} --name /etc/muster/NAME"
-                    )
-                }
-            };
             bail!("{} names {path}, which this machine would not have. {advice}", file.setting);
         }
         Ok(after)
@@ -123,11 +112,15 @@ impl Checker<'_> {
         mut peers: impl Iterator<Item = IpAddr>,
     ) -> anyhow::Result<()> {
         let Some((floating, node)) = settings.floating_address.zip(self.address) else { return Ok(()) };
-        // Skip the probe if the files are under a root other than `/`, because such a root has no network to probe.
-        // Skip it also if the address is a peer's own, because that peer rejects the change itself.
-        if self.paths.root != Path::new("/") || peers.any(|peer| peer == floating) {
+        // A root directory other than `/` has only files, and no network to probe.
+        if self.paths.root != Path::new("/") {
             return Ok(());
         }
+        // A peer rejects its own address itself, in `check_floating_address`.
+        if peers.any(|peer| peer == floating) {
+            return Ok(());
+        }
+        // Probe only for a change of the address in an existing cluster.
         let Ok(before) = load(&self.paths.root, &self.env, self.flags) else { return Ok(()) };
         if !record.is_member() || before.settings.floating_address == Some(floating) {
             return Ok(());
@@ -149,6 +142,22 @@ impl Checker<'_> {
         let running = Permanent::read(&self.paths.state_dir, &certificate.ca_hash);
         let mut wanted = loaded.settings.k3s.clone();
         held::hold_changes(running.flags(), &mut wanted, role, self.paths)
+    }
+}
+
+fn advise_on_missing_file(paths: &Paths, file: &NamedFile) -> String {
+    let path = file.path.display();
+    match file.name_in_revision(paths).as_deref().and_then(FileKind::of) {
+        Some(FileKind::AuditPolicy) => "First run: muster config put FILE --as audit-policy".to_owned(),
+        Some(FileKind::File) => format!("First run: muster config put FILE --as file --name {path}"),
+        Some(_) => format!("First run: muster config put FILE --as server-file --name {path}"),
+        None => {
+            let kind = if file.is_for_agents { "file" } else { "server-file" };
+            format!(
+                "Muster carries no file to that place. Change the setting to /etc/muster/NAME, and first \
+                 run: muster config put FILE --as {kind} --name /etc/muster/NAME"
+            )
+        }
     }
 }
 
@@ -245,10 +254,8 @@ mod tests {
         let registries = ("registries.yaml", "configs: {a: {tls: {ca_file: /etc/ssl/a.pem}}}");
 
         let refusal = server.propose(&revision(store, &[])).unwrap_err().to_string();
-        assert!(
-            refusal.contains("muster config put FILE --as server-file --name")
-                && refusal.contains("store-key")
-        );
+        assert!(refusal.contains("muster config put FILE --as server-file --name"));
+        assert!(refusal.contains("store-key"));
         assert!(server.propose(&revision(store, &[("server-files/etc/muster/store-key", "")])).is_ok());
 
         assert!(server.propose(&revision("", &[registries])).unwrap_err().to_string().contains("a.pem"));

@@ -78,6 +78,7 @@ pub(crate) struct Exchange {
     keys: [Option<SealingKey>; 2],
     /// The identity of the members' signing key. Only answers with its signature are accepted.
     trusted_signer: NodeId,
+    /// The members' signing key, which a worker lacks.
     signer: Option<Signer>,
     state_dir: PathBuf,
     /// The cached answer for each path, and the version of the file from which they were made.
@@ -93,15 +94,14 @@ impl Exchange {
     pub(crate) fn new(settings: &Settings) -> Self {
         let members = settings.cluster_keys();
         let workers = settings.worker_keys();
-        // In the members' keys, the field `directory` is the signing key's seed. In the workers', it is that key's ID.
-        let pair = members
-            .as_ref()
-            .and_then(|keys| Ed25519KeyPair::from_seed_unchecked(keys.directory.expose()).ok());
+        // Muster signs revisions with the `directory` key. Members have its seed, and workers only its public ID.
+        let signing_seed = members.as_ref().map(|keys| keys.directory.expose());
+        let signing_key = signing_seed.and_then(|seed| Ed25519KeyPair::from_seed_unchecked(seed).ok());
         Self {
             cluster: settings.cluster.clone(),
             keys: [members.map(|keys| keys.gossip), Some(workers.gossip)],
             trusted_signer: workers.directory,
-            signer: pair.map(Signer::new),
+            signer: signing_key.map(Signer::new),
             state_dir: settings.state_dir.clone(),
             cache: Mutex::default(),
         }
@@ -142,7 +142,8 @@ impl Exchange {
         let mut bytes = hex::decode(text).ok()?;
         let (nonce, sealed) = bytes.split_at_mut_checked(NONCE_LEN)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
-        let plain = cipher(self.keys[audience].as_ref()?)?.open_in_place(nonce, Aad::empty(), sealed).ok()?;
+        let key = cipher(self.keys[audience].as_ref()?)?;
+        let plain = key.open_in_place(nonce, Aad::empty(), sealed).ok()?;
         serde_json::from_slice(plain).ok()
     }
 
@@ -176,7 +177,7 @@ mod tests {
         let settings =
             Settings { state_dir: state.path().to_owned(), ..muster_core::config::testing::settings(&[]) };
         let server = Exchange::new(&settings);
-        let keys = [None, server.keys[1].clone()];
+        let keys = [None, server.keys[WORKERS].clone()];
         let worker = Exchange { keys, signer: Some(signer(9)), ..Exchange::new(&settings) };
         let values = "k3s.server-config.etcd-s3-secret-key k3s.server-config.embedded-registry k3s.agent-config.v \
             backup.bucket k3s.datastore.user discovery.hetzner.find discovery.hetzner.token-file discovery.aws.find";
@@ -194,11 +195,12 @@ mod tests {
         all.imported = Some(Imported { values: all.after.values.clone(), at_unix: 0 });
         all.history[0].undone = Some(Failure { machine: "a".into(), cause: "bad flag hunter2".into() });
         FILE.write(state.path(), &all).unwrap();
-        let [whole, part] = [0, 1].map(|audience| server.sealed_answer(audience).unwrap());
-        assert!(server.open(0, &whole) == Some(all.clone()));
+
+        let [whole, part] = [MEMBERS, WORKERS].map(|audience| server.sealed_answer(audience).unwrap());
+        assert!(server.open(MEMBERS, &whole) == Some(all.clone()));
         assert!(!String::from_utf8_lossy(&part).contains(&hex::encode("hunter2")));
-        assert!(worker.open(0, &whole).is_none() && worker.open(1, &whole).is_none());
-        let Revisions { after: got, history, imported, .. } = worker.open(1, &part).unwrap();
+        assert!(worker.open(MEMBERS, &whole).is_none() && worker.open(WORKERS, &whole).is_none());
+        let Revisions { after: got, history, imported, .. } = worker.open(WORKERS, &part).unwrap();
         assert_eq!(imported.unwrap().values, got.values);
         assert!(history[0].lines.is_empty() && !format!("{history:?}").contains("hunter2"));
         assert_eq!(
@@ -210,10 +212,10 @@ mod tests {
                 "registries.yaml"
             ]
         );
-        assert!(worker.open(1, &worker.seal(1, &all).unwrap()).is_none());
-        FILE.write(state.path(), &worker.open(1, &part).unwrap()).unwrap();
+        assert!(worker.open(WORKERS, &worker.seal(WORKERS, &all).unwrap()).is_none());
+        FILE.write(state.path(), &worker.open(WORKERS, &part).unwrap()).unwrap();
         assert!(
-            Exchange::new(&settings).sealed_answer(0).is_none(),
+            Exchange::new(&settings).sealed_answer(MEMBERS).is_none(),
             "a former worker offers its part as the whole"
         );
     }

@@ -30,16 +30,23 @@ pub(crate) fn build_import_if_due(
 ) -> Option<Revisions> {
     let import_at = |at_unix| Imported { values: loaded.sources.list_importable(), at_unix };
     let Some(stored) = keeper.stored() else {
-        // The import with which a cluster is created has the time zero.
         let ca = &seen.record.certificate.as_ref()?.ca_hash;
-        return import::has_just_founded(seen)
-            .then(|| Revisions::of_new_cluster(ca, &seen.node.name, import_at(0)));
+        if !import::has_just_founded(seen) {
+            return None;
+        }
+        // The import with which a cluster is created has the time zero.
+        return Some(Revisions::of_new_cluster(ca, &seen.node.name, import_at(0)));
     };
 
+    if !import::is_agreed(seen, &keeper.claim) {
+        return None;
+    }
     // `is_agreed` judges by the servers' claims, which may predate the last import. So compare the values, too.
-    let is_due = import::is_agreed(seen, &keeper.claim)
-        && stored.imported.as_ref()?.values != loaded.sources.list_importable();
-    is_due.then(|| stored.clone().import(import_at(clock::wall_seconds())))
+    let last_import = stored.imported.as_ref()?;
+    if last_import.values == loaded.sources.list_importable() {
+        return None;
+    }
+    Some(stored.clone().import(import_at(clock::wall_seconds())))
 }
 
 /// The keys that a local file sets in vain, because the cluster's settings override them. Only a file written after
@@ -52,18 +59,21 @@ pub(crate) fn list_ignored_keys(paths: &Paths, loaded: &Loaded, stored: &Revisio
         if !is_overridden_by_revision || line.key == "seeds" || keys.contains(&line.key) {
             continue;
         }
-        // Find the last change of this key, or else the oldest known change. A change of `PRUNE` affects every key,
-        // because it decides whether the revision replaces the machines' own settings.
-        let affects_key = |name: &String| plain_key(name) == line.key || name == PRUNE;
-        let mut changes = stored.history.iter().rev().filter(|change| change.undone.is_none());
-        let change = changes.find(|change| change.names.iter().any(affects_key)).or(stored.history.first());
-
-        if change.is_some_and(|change| is_file_newer(paths, line, change.at_unix)) {
+        if last_changed_unix(stored, &line.key).is_some_and(|at_unix| is_file_newer(paths, line, at_unix)) {
             keys.push(line.key.clone());
         }
     }
     keys.truncate(MAX_IGNORED_KEYS);
     keys
+}
+
+/// The time of the last change of this key, or else of the oldest change in the history.
+fn last_changed_unix(stored: &Revisions, key: &str) -> Option<i64> {
+    // `PRUNE` affects every key, because it decides whether the revision replaces the machines' own settings.
+    let affects_key = |name: &String| plain_key(name) == key || name == PRUNE;
+    let mut changes = stored.history.iter().rev().filter(|change| change.undone.is_none());
+    let last_change = changes.find(|change| change.names.iter().any(affects_key));
+    last_change.or(stored.history.first()).map(|change| change.at_unix)
 }
 
 /// Warns of a line that the imported settings override, in a worker's file that was written after the last import.

@@ -52,15 +52,17 @@ pub(crate) fn is_carried(paths: &Paths, revision: &Revision, path: &Path) -> boo
 /// The files that this machine needs, now or as a server, and does not have once these settings are in force.
 pub(crate) fn list_missing_files(paths: &Paths, loaded: &Loaded) -> Vec<NamedFile> {
     // A balancer only forwards API traffic and runs no k3s, so no file counts as missing there.
-    let is_balancer = loaded.settings.is_balancer;
+    if loaded.settings.is_balancer {
+        return Vec::new();
+    }
     let mut files = list_named_files(paths, loaded);
     files.retain(|file| file.is_for_agents || loaded.settings.role != WantedRole::Agent);
-    files.retain(|file| !is_balancer && !is_carried(paths, &loaded.revision, &file.path));
+    files.retain(|file| !is_carried(paths, &loaded.revision, &file.path));
     if files.is_empty() {
         return files;
     }
 
-    // A file that only an earlier revision carried will be removed, so it counts as missing. `REPLACED` records
+    // A file that only an earlier revision carried will be removed, so it counts as missing. `ORIGINALS` records
     // what was at each path before a revision wrote there: `None` if there was no file.
     let originals =
         ORIGINALS.read(&paths.state_dir).assume_absent("no file is removed while this record is damaged");

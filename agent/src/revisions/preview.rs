@@ -59,9 +59,9 @@ impl Effects {
         let new_state = base.effective_state(&after.revision);
 
         let needs_restart = |role| {
-            anyhow::Ok(
-                render(paths, ca, before, &old_state, role)? != render(paths, ca, after, &new_state, role)?,
-            )
+            let old_inputs = render(paths, ca, before, &old_state, role)?;
+            let new_inputs = render(paths, ca, after, &new_state, role)?;
+            anyhow::Ok(old_inputs != new_inputs)
         };
         let mut effects = Self {
             changes: list_differences(&old_state, &new_state),
@@ -80,10 +80,15 @@ impl Effects {
         let disabled =
             after.settings.k3s.disable.iter().filter(|name| !before.settings.k3s.disable.contains(name));
         effects.deleted.extend(disabled.map(|name| format!("the add-on {name}")));
+        effects.add_lost_objects(&old_state, &new_state);
+        Ok(effects)
+    }
 
+    /// Adds the objects that disappear from manifests and static pods to `deleted` or `orphaned`.
+    fn add_lost_objects(&mut self, old_state: &Revision, new_state: &Revision) {
         // Older releases accepted invalid manifests. Those count as empty, because k3s made no objects from them.
         let objects_in = |text: &String| list_objects(text).unwrap_or_default();
-        for name in old_state.differences(&new_state) {
+        for name in old_state.differences(new_state) {
             let kind = FileKind::of(name);
             if !matches!(kind, Some(FileKind::Manifest | FileKind::ServerPod | FileKind::StaticPod)) {
                 continue;
@@ -91,11 +96,12 @@ impl Effects {
 
             let old = old_state.files.get(name).map(objects_in).unwrap_or_default();
             match new_state.files.get(name).map(objects_in) {
-                None if kind == Some(FileKind::Manifest) => effects.orphaned.extend(old),
-                new => effects.deleted.extend(&old - &new.unwrap_or_default()),
+                Some(new) => self.deleted.extend(&old - &new),
+                // k3s keeps the objects of a removed manifest, whereas a static pod ends with its file.
+                None if kind == Some(FileKind::Manifest) => self.orphaned.extend(old),
+                None => self.deleted.extend(old),
             }
         }
-        Ok(effects)
     }
 }
 
@@ -122,7 +128,7 @@ fn render(
     };
     ignore_startup_taint(&mut spec.keys);
 
-    // The settings as one text, which is searched below for the paths of the files that they refer to.
+    // The settings as one text, which `select_startup_files` searches for the paths of files.
     let mut settings_text =
         json!([spec.keys, read_drop_ins(paths, revision), state.files.get(REGISTRIES)]).to_string();
     let mut database = None;
@@ -133,8 +139,19 @@ fn render(
         settings_text.extend(rows.map(|row| row.value.to_string()));
     }
 
-    // Registries and drop-ins always count. Any other file counts only if the revision delivers or removes it. This
-    // matches the record of files that Muster makes at each start of k3s, to decide later whether k3s must restart.
+    let files = select_startup_files(paths, revision, state, &settings_text);
+    let flags = spec.keys.iter().map(|(flag, value)| (flag.clone(), items(value).cloned().collect()));
+    Ok(StartupInputs { flags: flags.collect(), database, files })
+}
+
+/// The files whose change restarts k3s. These are the files that Muster records at each start of k3s: registries
+/// and drop-ins always, and any other file only if the revision delivers or removes it.
+fn select_startup_files(
+    paths: &Paths,
+    revision: &Revision,
+    state: &Revision,
+    settings_text: &str,
+) -> BTreeMap<String, String> {
     let is_always_recorded =
         |name: &str| matches!(FileKind::of(name), Some(FileKind::Registries | FileKind::DropIn));
     let mut files = state.files.clone();
@@ -142,10 +159,8 @@ fn render(
     for name in revision.pruned_files().into_iter().filter(|name| !is_always_recorded(name)) {
         files.insert(name, String::new());
     }
-    files.retain(|name, _| is_read_at_start(paths, name, &settings_text));
-
-    let flags = spec.keys.iter().map(|(flag, value)| (flag.clone(), items(value).cloned().collect()));
-    Ok(StartupInputs { flags: flags.collect(), database, files })
+    files.retain(|name, _| is_read_at_start(paths, name, settings_text));
+    files
 }
 
 #[cfg(test)]
@@ -186,12 +201,8 @@ mod tests {
             (revision("", &[("audit.yaml", ""), ("server-pods/a.yaml", "")]), false, false),
         ] {
             let found = effects(&server, &Revision::default(), &after);
-            assert_eq!(
-                [found.restarts_servers, found.restarts_agents],
-                [servers, agents],
-                "{:?}",
-                after.values
-            );
+            let restarts = [found.restarts_servers, found.restarts_agents];
+            assert_eq!(restarts, [servers, agents], "{:?}", after.values);
         }
     }
 

@@ -48,6 +48,7 @@ impl Rescue {
         let state_dir = &settings.state_dir;
         let record = ledger::peek(state_dir)?.unwrap_or_default();
         let Some(certificate) = &record.certificate else { return Ok(false) };
+        // A stamp is the version of a copy. A damaged file has none.
         let saved_stamp = match FILE.read(state_dir) {
             Known::Absent => return Ok(false),
             Known::Yes(copy) => Some(copy.stamp),
@@ -55,7 +56,7 @@ impl Rescue {
         };
 
         self.poll_peers(&settings, &record);
-        // A damaged file has no stamp to compare with, so wait for all answers and take the newest.
+        // Any copy would replace a damaged file, so wait for all answers in order to take the newest.
         if saved_stamp.is_none() && !self.fetches.is_empty() {
             return Ok(false);
         }
@@ -64,11 +65,14 @@ impl Rescue {
         // because only a running loop can admit a change.
         let request =
             REQUEST.read(state_dir).assume_absent("the command then times out, and tells the operator");
-        let copies = self.fetched.drain(..).chain(request.filter(|copy| !copy.is_trying_new_settings()));
-        // The CA identifies the cluster. Any stamp is newer than that of a damaged file (`None`).
-        let newer =
-            copies.filter(|copy| copy.ca == certificate.ca_hash && Some(&copy.stamp) > saved_stamp.as_ref());
-        let Some(newest) = newer.max_by_key(|copy| copy.stamp.clone()) else { return Ok(false) };
+        let undo = request.filter(|copy| !copy.is_trying_new_settings());
+
+        let copies = self.fetched.drain(..).chain(undo);
+        let of_this_cluster = copies.filter(|copy| copy.ca == certificate.ca_hash);
+        let Some(newest) = of_this_cluster.max_by_key(|copy| copy.stamp.clone()) else { return Ok(false) };
+        if saved_stamp.is_some_and(|saved| newest.stamp <= saved) {
+            return Ok(false);
+        }
 
         FILE.replace(state_dir, &newest)?;
         tracing::info!(stamp = ?newest.stamp, "the cluster's settings");
@@ -78,7 +82,9 @@ impl Rescue {
     /// Collects the answers that have arrived, and starts the next round of requests when it is due.
     fn poll_peers(&mut self, settings: &Settings, record: &Record) {
         while let Some(answer) = self.fetches.try_join_next() {
-            self.fetched.extend(answer.into_iter().flatten());
+            if let Ok(Ok(copy)) = answer {
+                self.fetched.push(copy);
+            }
         }
 
         let now = clock::now();

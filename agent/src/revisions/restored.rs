@@ -29,12 +29,15 @@ pub(crate) fn apply(checker: &Checker<'_>, revisions: Option<&Revisions>) -> any
         None => fs::remove(&REQUEST.path(state_dir))?,
     }
 
-    let loaded = revisions.map(|revisions| load_for_k3s(checker, revisions.in_force())).transpose();
-    let loaded = loaded.unwrap_or_else(|cause| {
-        tracing::warn!("k3s restores the backup with this machine's settings: {cause:#}");
-        None
-    });
-    cluster_files::put(checker.paths, &loaded.map(|loaded| loaded.revision).unwrap_or_default())
+    // The empty revision removes the files of an earlier attempt.
+    let mut to_install = Revision::default();
+    if let Some(revisions) = revisions {
+        match load_for_k3s(checker, revisions.in_force()) {
+            Ok(loaded) => to_install = loaded.revision,
+            Err(cause) => tracing::warn!("k3s restores the backup with this machine's settings: {cause:#}"),
+        }
+    }
+    cluster_files::put(checker.paths, &to_install)
 }
 
 /// k3s's settings after [`apply`]. `None` if the backup has no usable settings, so this machine's own apply.
@@ -66,13 +69,10 @@ fn load_for_k3s(checker: &Checker<'_>, whole: &Revision) -> anyhow::Result<Loade
 
     // Drop each setting whose file was lost with the machines, because k3s would never start with it.
     for lost in list_missing_files(paths, &loaded) {
-        let path = lost.path.strip_prefix(&paths.root)?.to_string_lossy();
-        tracing::warn!(
-            "k3s restores the backup without {}, because {} is missing",
-            lost.setting,
-            lost.path.display()
-        );
-        part.values.retain(|_, value| !value.to_string().contains(&*path));
+        let relative_path = lost.path.strip_prefix(&paths.root)?.to_string_lossy();
+        let path = lost.path.display();
+        tracing::warn!("k3s restores the backup without {}, because {path} is missing", lost.setting);
+        part.values.retain(|_, value| !value.to_string().contains(&*relative_path));
     }
     // A "complete" revision replaces each machine's cluster-wide settings, and lists files to delete (prune). That
     // list is a value outside `k3s.` and `api.`, so `part` has lost it. Put it back.

@@ -46,7 +46,7 @@ impl SettingsFiles {
     /// Writes the flags into k3s's file.
     pub fn configure(&mut self, role: Role) {
         let wanted = Flags(role, self.wanted);
-        let instead = self.memory.choose_fallback(&wanted, self.good, self.failed.clone());
+        let instead = self.memory.update_rollback(&wanted, self.good, self.failed.clone());
         self.failed.take_if(|_| instead.is_none());
         let flags = instead.unwrap_or(wanted);
         self.in_file = flags.1;

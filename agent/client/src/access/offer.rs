@@ -1,7 +1,7 @@
 //! The server's side of `muster kubeconfig --token-file`: offers the cluster's CAs in two files, which k3s serves
-//! through a symlink. The token encrypts them, and determines their secret names. They are in the run directory, so no
-//! disk, backup or image has them. The client's file also says whether backups fail, and whether its admin group is
-//! bound.
+//! through a symlink. The token encrypts the files, and determines their secret names. They are in the run directory,
+//! so no disk, backup or image has them. The file with the client CA also says whether backups fail, and whether the
+//! administrators' role binding exists.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -87,6 +87,7 @@ impl Offer {
         let key = &AccessKey::derive(token);
         // Remove an old token's files first, so that they are gone even if the new ones cannot be written.
         self.withdraw_except(&[AccessFile::ServerCa, AccessFile::ClientCa].map(|file| key.file_name(file)))?;
+
         let mut authority = Authority::read(&self.cluster, &self.k3s_data_dir)?;
         authority.store_failure.clone_from(&self.store_failure);
         let group = find_admin_group(&self.cluster, token);

@@ -57,11 +57,15 @@ impl MachineAddress {
         };
 
         let url = reqwest::Url::parse(&format!("http://{authority}")).ok().with_context(advice)?;
-        ensure!(url.as_str() == format!("{}/", url.origin().ascii_serialization()), advice());
+        let has_only_host_and_port = url.as_str() == format!("{}/", url.origin().ascii_serialization());
+        ensure!(has_only_host_and_port, advice());
 
         let host = url.host_str().with_context(advice)?;
-        let port = url.port().filter(|port| !is_api_url && *port != API_PORT);
-        Ok(Self(format!("{host}:{}", port.or(gossip_port).unwrap_or(DEFAULT_PORT))))
+        let port = match url.port() {
+            Some(port) if !is_api_url && port != API_PORT => port,
+            _ => gossip_port.unwrap_or(DEFAULT_PORT),
+        };
+        Ok(Self(format!("{host}:{port}")))
     }
 
     pub fn host(&self) -> &str {
@@ -105,8 +109,8 @@ pub async fn fetch_status(
 ) -> Result<Status, StatusError> {
     let cluster = match ask(machine, &StatusKey::of_members(cluster_token), timeout).await? {
         Answer::Status(status) => return Ok(*status),
-        Answer::Refused { cluster } if cluster.is_empty() => return Err(StatusError::OtherToken),
-        Answer::Refused { cluster } => cluster,
+        Answer::Unauthorized { cluster } if cluster.is_empty() => return Err(StatusError::OtherToken),
+        Answer::Unauthorized { cluster } => cluster,
     };
 
     let worker_token = GroupToken::Worker(ClusterKeys::derive(&cluster, cluster_token).worker_token);
@@ -114,13 +118,13 @@ pub async fn fetch_status(
         // Every worker has this key, so an answer under it that claims to be a server's may be forged.
         Answer::Status(status) if status.node.role == Role::Server => Err(StatusError::Unverified),
         Answer::Status(status) => Ok(*status),
-        Answer::Refused { .. } => Err(StatusError::OtherToken),
+        Answer::Unauthorized { .. } => Err(StatusError::OtherToken),
     }
 }
 
 enum Answer {
     Status(Box<Status>),
-    Refused { cluster: String },
+    Unauthorized { cluster: String },
 }
 
 async fn ask(machine: &MachineAddress, key: &StatusKey, timeout: Duration) -> Result<Answer, StatusError> {
@@ -133,27 +137,27 @@ async fn ask(machine: &MachineAddress, key: &StatusKey, timeout: Duration) -> Re
         ..HttpRequest::anonymous(&url, timeout, MAX_STATUS_BYTES + MAX_OVERHEAD_BYTES)
     };
 
-    let HttpResponse { status, body, .. } = Http::new().get(&request).await.map_err(describe_failure)?;
+    let HttpResponse { status, body, .. } = Http::new().get(&request).await.map_err(convert_error)?;
     match status {
         200 => {
             let content = key.open(&question, &body).ok_or(StatusError::Unverified)?;
             let status = unpack(&content, clock::wall_seconds()).ok_or(StatusError::Unreadable)?;
             Ok(Answer::Status(Box::new(status)))
         }
-        401 => Ok(Answer::Refused { cluster: brief(&String::from_utf8_lossy(&body)) }),
+        401 => Ok(Answer::Unauthorized { cluster: brief(&String::from_utf8_lossy(&body)) }),
         other => Err(StatusError::NotOffered(other)),
     }
 }
 
-fn describe_failure(error: HttpError) -> StatusError {
-    StatusError::Unreachable(match error {
-        HttpError::Refused { .. } => return StatusError::Refused,
-        HttpError::Timeout { .. } => "timeout".to_owned(),
-        HttpError::TooLong { .. } => return StatusError::Unverified,
+fn convert_error(error: HttpError) -> StatusError {
+    match error {
+        HttpError::Refused { .. } => StatusError::Refused,
+        HttpError::Timeout { .. } => StatusError::Unreachable("timeout".to_owned()),
+        HttpError::TooLong { .. } => StatusError::Unverified,
         HttpError::Other { cause, .. } | HttpError::Tls { cause, .. } | HttpError::Prepare { cause, .. } => {
-            cause
+            StatusError::Unreachable(cause)
         }
-    })
+    }
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use super::{
 };
 
 pub fn main() -> ExitCode {
+    // A parse error is reported only after `--ssh` was tried, because the machine knows more commands than this client.
     let parsed = args::command().try_get_matches();
     if let Err(help) = &parsed
         && help.kind() == ErrorKind::DisplayHelp

@@ -58,7 +58,7 @@ impl Invocation {
 
     /// Like `settings`, but on failure it prefers the ledger's error, such as "Muster has not run on this machine".
     pub fn settings_here(&self) -> anyhow::Result<Settings> {
-        self.settings().or_else(|error| self.read_ledger().and(Err(error)))
+        self.settings().map_err(|settings_error| self.read_ledger().err().unwrap_or(settings_error))
     }
 
     /// The state directory, even if the rest of the configuration is invalid: what is on disk must stay readable.
@@ -74,8 +74,10 @@ impl Invocation {
     /// The directory of the status file. With an invalid configuration it is the default directory, because
     /// Muster reports the configuration's errors there.
     pub fn run_dir(&self) -> PathBuf {
-        let given = self.flags.run_dir.clone().map(PathBuf::from);
-        given.or_else(|| Some(self.settings().ok()?.run_dir)).unwrap_or_else(|| "/run/muster".into())
+        match &self.flags.run_dir {
+            Some(given) => PathBuf::from(given),
+            None => self.settings().map_or_else(|_| "/run/muster".into(), |settings| settings.run_dir),
+        }
     }
 
     pub fn status_path(&self) -> PathBuf {

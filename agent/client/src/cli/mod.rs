@@ -54,7 +54,6 @@ pub enum OutputKind {
     Json,
 }
 
-/// Whether the output is meant for programs.
 pub fn wants_json(flag: Option<OutputKind>) -> anyhow::Result<bool> {
     if let Some(kind) = flag {
         return Ok(kind == OutputKind::Json);
@@ -73,13 +72,13 @@ pub fn wants_json(flag: Option<OutputKind>) -> anyhow::Result<bool> {
 pub fn exit_code(result: anyhow::Result<u8>, is_read_only: bool) -> ExitCode {
     match result {
         // A read-only command fails if its output was lost. Other commands have made their change regardless.
-        Ok(DONE) if is_read_only && output::flush_and_find_error().is_some() => {
-            eprintln!(
-                "muster: cannot write the output: {}",
-                output::flush_and_find_error().unwrap_or_default()
-            );
-            ExitCode::from(FAILED)
-        }
+        Ok(DONE) if is_read_only => match output::flush_and_find_error() {
+            Some(cause) => {
+                eprintln!("muster: cannot write the output: {cause}");
+                ExitCode::from(FAILED)
+            }
+            None => ExitCode::from(DONE),
+        },
         Ok(code) => ExitCode::from(code),
         Err(error) => {
             terminal::screen::error(&format!("{error:#}"));
@@ -105,7 +104,6 @@ pub fn runtime() -> anyhow::Result<Runtime> {
     Runtime::new().context("cannot start the asynchronous runtime")
 }
 
-/// Prints a value as JSON in one line.
 pub fn print_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
     output::print_json_line(&serde_json::to_string(value)?);
     Ok(())

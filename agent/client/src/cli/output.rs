@@ -37,13 +37,11 @@ pub fn divert_text() {
 
 /// Prints a line of JSON to standard output, with the paths from `show_path_as` replaced.
 pub fn print_json_line(json: &str) {
-    let rename = |json: String, (path, name): &(String, String)| {
-        json.replace(
-            &serde_json::Value::from(&**path).to_string(),
-            &serde_json::Value::from(&**name).to_string(),
-        )
-    };
-    let json = lock(&SHOWN_FILE_NAMES).iter().fold(json.to_owned(), rename);
+    let quote = |text: &str| serde_json::Value::from(text).to_string();
+    let mut json = json.to_owned();
+    for (path, name) in lock(&SHOWN_FILE_NAMES).iter() {
+        json = json.replace(&quote(path), &quote(name));
+    }
     write_stdout(&json, "\n");
 }
 
@@ -79,9 +77,12 @@ pub fn forget_recommendations() {
     HAS_RECOMMENDED_COMMAND.store(false, Ordering::Relaxed);
 }
 
+/// Replaces the paths in a message that is about to be printed, and records whether it recommends a command.
 fn prepare(text: Arguments<'_>) -> String {
     let text = replace_shown_paths(text.to_string());
-    HAS_RECOMMENDED_COMMAND.fetch_or(recommends_command(&text), Ordering::Relaxed);
+    if recommends_command(&text) {
+        HAS_RECOMMENDED_COMMAND.store(true, Ordering::Relaxed);
+    }
     text
 }
 

@@ -52,34 +52,26 @@ pub fn reboot_by_kubeconfig(ctx: &Invocation, remote: &Remote, args: &RebootArgs
 }
 
 pub fn reboot(ctx: &Invocation, cluster: Cluster<'_>, args: &RebootArgs) -> anyhow::Result<u8> {
-    let Cluster { status, api, runtime, .. } = cluster;
+    let Cluster { status, api, runtime, .. } = &cluster;
     let nodes = runtime.block_on(api.nodes_as_written(ALL_NODES))?;
-    let set_order = |node: &NodeInfo, boot_id: Option<&str>| {
-        let fields = json!({ "metadata": { "annotations": { REBOOT: boot_id } } });
-        runtime.block_on(api.merge_node(&node.name, fields, Some(&node.uid))).context("run the command again")
-    };
     let selected = select_nodes(&nodes, &args.names)?;
     if args.cancel {
-        let pending: Vec<NodeInfo> = selected.into_iter().filter(has_open_reboot).collect();
-        pending.iter().try_for_each(|node| set_order(node, None))?;
-        match &*pending {
-            [] => println!("No machine waits for a reboot from muster reboot."),
-            _ => paragraph!("The reboot of {} is cancelled, unless it has begun.", join_names(&pending)),
-        }
-        return Ok(DONE);
+        return cancel_reboots(&cluster, selected);
     }
+
     reserve_stdout(ctx);
     let (ordered, skip_notes) =
-        plan(&status, selected, args.all).map_err(|cause| anyhow!("Nothing was changed. {cause}"))?;
-    skip_notes.iter().chain(&announcement(ctx, &status, &ordered)).for_each(|line| screen::paragraph(line));
+        plan(status, selected, args.all).map_err(|cause| anyhow!("Nothing was changed. {cause}"))?;
+    skip_notes.iter().for_each(|note| screen::paragraph(note));
+    announce(ctx, status, &ordered);
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);
     }
 
     if let Some(first) = ordered.first() {
-        runtime.block_on(await_protection(&status, &api, &first.name))?;
+        runtime.block_on(await_protection(status, api, &first.name))?;
     }
-    let submit = || ordered.iter().try_for_each(|node| set_order(node, node.boot_id.as_deref()));
+    let submit = || ordered.iter().try_for_each(|node| set_order(&cluster, node, node.boot_id.as_deref()));
     let mut current_nodes = None;
     let mut next_list_at = Instant::ZERO;
     let answer = submit_and_follow(ctx, Follow { wait: args.wait, ..Follow::default() }, submit, |status| {
@@ -94,6 +86,23 @@ pub fn reboot(ctx: &Invocation, cluster: Cluster<'_>, args: &RebootArgs) -> anyh
         &format!("Done: {} rebooted.", join_names(&ordered)),
         "To see the progress: muster status. To stop: muster reboot --cancel",
     ))
+}
+
+fn cancel_reboots(cluster: &Cluster<'_>, nodes: Vec<NodeInfo>) -> anyhow::Result<u8> {
+    let pending: Vec<NodeInfo> = nodes.into_iter().filter(has_open_reboot).collect();
+    pending.iter().try_for_each(|node| set_order(cluster, node, None))?;
+    match &*pending {
+        [] => println!("No machine waits for a reboot from muster reboot."),
+        _ => paragraph!("The reboot of {} is cancelled, unless it has begun.", join_names(&pending)),
+    }
+    Ok(DONE)
+}
+
+/// Writes the annotation that orders a reboot. Without `boot_id`, it removes the annotation.
+fn set_order(cluster: &Cluster<'_>, node: &NodeInfo, boot_id: Option<&str>) -> anyhow::Result<()> {
+    let Cluster { api, runtime, .. } = cluster;
+    let fields = json!({ "metadata": { "annotations": { REBOOT: boot_id } } });
+    runtime.block_on(api.merge_node(&node.name, fields, Some(&node.uid))).context("run the command again")
 }
 
 fn join_names(nodes: &[NodeInfo]) -> String {
@@ -117,24 +126,22 @@ fn plan(status: &Status, nodes: Vec<NodeInfo>, all: bool) -> anyhow::Result<(Vec
     Ok((ordered, left_out.into_values().collect()))
 }
 
-/// The paragraphs that tell the operator what will happen, before the confirmation.
-fn announcement(ctx: &Invocation, status: &Status, ordered: &[NodeInfo]) -> Vec<String> {
-    let summary = match ordered {
-        [one] => format!("{} reboots when all servers are healthy. Its pods move away first.", one.name),
-        _ => format!(
+/// Tells the operator what will happen, before the confirmation.
+fn announce(ctx: &Invocation, status: &Status, ordered: &[NodeInfo]) {
+    match ordered {
+        [one] => paragraph!("{} reboots when all servers are healthy. Its pods move away first.", one.name),
+        _ => paragraph!(
             "{} reboot one at a time, while all servers are healthy. Their pods move away first.",
             join_names(ordered)
         ),
-    };
-    let reboots_self = ctx.remote.is_none() && ordered.iter().any(|node| node.name == status.node.name);
-    let self_note =
-        reboots_self.then(|| "The reboot of this machine ends this command, and nothing else.".to_owned());
-    [summary].into_iter().chain(self_note).chain(pause_note(status)).collect()
-}
-
-fn pause_note(status: &Status) -> Option<String> {
-    let length = status.paused()?.describe_remaining();
-    Some(format!("The cluster is paused {length}, so no reboot begins. To end the pause: muster resume"))
+    }
+    if ctx.remote.is_none() && ordered.iter().any(|node| node.name == status.node.name) {
+        paragraph!("The reboot of this machine ends this command, and nothing else.");
+    }
+    if let Some(pause) = status.paused() {
+        let length = pause.describe_remaining();
+        paragraph!("The cluster is paused {length}, so no reboot begins. To end the pause: muster resume");
+    }
 }
 
 /// The progress of the reboots. `ordered` has the Nodes from before the order, and `nodes` the current list, if
@@ -142,7 +149,7 @@ fn pause_note(status: &Status) -> Option<String> {
 fn build_receipt(status: &Status, ordered: &[NodeInfo], nodes: Option<&[NodeInfo]>) -> Receipt {
     let compare = |before: &NodeInfo| {
         let name = before.name.clone();
-        let Some(node) = nodes.into_iter().flatten().find(|node| node.name == name) else {
+        let Some(node) = nodes.unwrap_or_default().iter().find(|node| node.name == name) else {
             return RebootNode { name, ..RebootNode::default() };
         };
         RebootNode {
@@ -156,10 +163,8 @@ fn build_receipt(status: &Status, ordered: &[NodeInfo], nodes: Option<&[NodeInfo
 
     let receipt = read_receipt(status, &Vec::from_iter(ordered.iter().map(compare)));
     if nodes.is_none() {
-        return Receipt::new(
-            receipt.id,
-            State::Waiting(Blocker::new(Cause::Silent, "the Nodes cannot be listed")),
-        );
+        let blocker = Blocker::new(Cause::Silent, "the Nodes cannot be listed");
+        return Receipt::new(receipt.id, State::Waiting(blocker));
     }
     receipt
 }

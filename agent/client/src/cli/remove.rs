@@ -95,27 +95,11 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
         }
         Known::Unknown(unread) => bail!("{unread}. Nothing was changed"),
     };
-    let has_volumes = |node: &NodeInfo| runtime.block_on(api.may_hold_volumes(node));
-    let removal = plan(status, record, machine, &node, has_volumes(&node))
+
+    let has_volumes = runtime.block_on(api.may_hold_volumes(&node));
+    let removal = plan(status, record, machine, &node, has_volumes)
         .map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
-    let at = machine.map(|peer| format!(" at {}", peer.address)).unwrap_or_default();
-    screen::paragraph(&match &removal {
-        Removal::Leave(_) => format!(
-            "{name}{at} is {}. Its pods move to other machines, k3s stops there, and its Node is deleted. {}",
-            if node.is_server() { "a server" } else { "an agent" },
-            describe_remaining_servers(status, name)
-        ),
-        Removal::DeleteNode => format!("{name}{at} has left the cluster. Its Node is deleted."),
-        Removal::DeleteSilentNode => format!("{name}{at} does not answer. Its Node is deleted."),
-    });
-    match runtime.block_on(api.local_volumes(&node)) {
-        Known::Yes(claims) if !claims.is_empty() => {
-            paragraph!("These local volumes stay on {name}. Their pods cannot run elsewhere:");
-            claims.iter().for_each(|claim| println!("  {claim}"));
-        }
-        Known::Yes(_) | Known::Absent => {}
-        Known::Unknown(unread) => paragraph!("Muster {unread}. Any local volumes stay on {name}."),
-    }
+    announce(&cluster, machine, &node, &removal);
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);
     }
@@ -138,22 +122,8 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
             return Ok(code);
         }
     }
+    delete_remaining_node(&cluster, &node, &removal)?;
 
-    // Read the Node again, because a server that leaves deletes its own Node.
-    let current_node = runtime.block_on(api.node(name));
-    if !current_node.is_absent() {
-        let admitted = if removal == Removal::DeleteSilentNode {
-            // Check again, because the machine may have returned while the operator was asked to confirm.
-            let current_node = required(current_node, "the Node is gone")?;
-            describe_node(status, &current_node, has_volumes(&current_node)).admit_deletion(record)
-        } else {
-            // The machine has left, so its Node is no longer in use.
-            let evidence_of_use = None;
-            admit_removal(record, evidence_of_use)
-        };
-        let admitted = admitted.map_err(|refusal| anyhow!("the Node was not deleted: {refusal}"))?;
-        runtime.block_on(delete_node(api, &node, admitted))?;
-    }
     println!("{name} is out of the cluster.");
     if removal != Removal::DeleteSilentNode {
         println!("To remove Muster and k3s from it, on {name}: muster uninstall");
@@ -162,6 +132,52 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
     revocation.print_next_steps();
     ctx.print(&Receipt::new(request.id(), State::Done), String::new)?;
     Ok(DONE)
+}
+
+/// Tells the operator what will happen, before the confirmation.
+fn announce(cluster: &Cluster<'_>, machine: Option<&StatusPeer>, node: &NodeInfo, removal: &Removal) {
+    let name = &node.name;
+    let at = machine.map(|peer| format!(" at {}", peer.address)).unwrap_or_default();
+    match removal {
+        Removal::Leave(_) => paragraph!(
+            "{name}{at} is {}. Its pods move to other machines, k3s stops there, and its Node is deleted. {}",
+            if node.is_server() { "a server" } else { "an agent" },
+            describe_remaining_servers(&cluster.status, name)
+        ),
+        Removal::DeleteNode => paragraph!("{name}{at} has left the cluster. Its Node is deleted."),
+        Removal::DeleteSilentNode => paragraph!("{name}{at} does not answer. Its Node is deleted."),
+    }
+
+    match cluster.runtime.block_on(cluster.api.local_volumes(node)) {
+        Known::Yes(claims) if !claims.is_empty() => {
+            paragraph!("These local volumes stay on {name}. Their pods cannot run elsewhere:");
+            claims.iter().for_each(|claim| println!("  {claim}"));
+        }
+        Known::Yes(_) | Known::Absent => {}
+        Known::Unknown(unread) => paragraph!("Muster {unread}. Any local volumes stay on {name}."),
+    }
+}
+
+/// Deletes the Node unless it is gone already. A server that leaves deletes its own Node.
+fn delete_remaining_node(cluster: &Cluster<'_>, node: &NodeInfo, removal: &Removal) -> anyhow::Result<()> {
+    let Cluster { status, record, api, runtime } = cluster;
+    let current_node = runtime.block_on(api.node(&node.name));
+    if current_node.is_absent() {
+        return Ok(());
+    }
+
+    let admitted = if *removal == Removal::DeleteSilentNode {
+        // Check again, because the machine may have returned while the operator was asked to confirm.
+        let current_node = required(current_node, "the Node is gone")?;
+        let has_volumes = runtime.block_on(api.may_hold_volumes(&current_node));
+        describe_node(status, &current_node, has_volumes).admit_deletion(record)
+    } else {
+        // The machine has left, so its Node is no longer in use.
+        let evidence_of_use = None;
+        admit_removal(record, evidence_of_use)
+    };
+    let admitted = admitted.map_err(|refusal| anyhow!("the Node was not deleted: {refusal}"))?;
+    runtime.block_on(delete_node(api, node, admitted))
 }
 
 /// Removes a machine that has no Node. Revoking it is enough, because it leaves when it learns of that.

@@ -9,6 +9,8 @@ use muster_core::database::{DatabaseKind, DatabaseTrust};
 
 use super::{Checker, Key, names};
 
+/// The value that an error shows for a missing key.
+const UNSET: &str = "";
 /// The keys that are an error unless `k3s.datastore.kind` is set.
 const KEYS_THAT_NEED_KIND: [Key; 6] = [
     Key::DatastoreHost,
@@ -29,11 +31,13 @@ impl Checker<'_> {
             _ => bail!("valid values are postgres and mysql"),
         });
         if self.merged.get(Key::DatastoreKind).is_none() {
-            let key = KEYS_THAT_NEED_KIND.into_iter().find(|key| self.merged.get(*key).is_some())?;
-            let masked_value = "***";
-            self.refuse(key, masked_value, "k3s.datastore.kind is missing: postgres or mysql");
+            if let Some(key) = KEYS_THAT_NEED_KIND.into_iter().find(|key| self.merged.get(*key).is_some()) {
+                let masked_value = "***";
+                self.refuse(key, masked_value, "k3s.datastore.kind is missing: postgres or mysql");
+            }
             return None;
         }
+
         let host = self.text(Key::DatastoreHost, host);
         let port = self.integer(Key::DatastorePort, names::port);
         let database = self.text(Key::DatastoreDatabase, identifier);
@@ -44,7 +48,7 @@ impl Checker<'_> {
             (Key::DatastorePasswordFile, "the file with the user's password is missing"),
         ] {
             if self.merged.get(key).is_none() {
-                self.refuse(key, "", reason);
+                self.refuse(key, UNSET, reason);
             }
         }
         let tls = self.keyword(Key::DatastoreTls) == "on";
@@ -54,6 +58,7 @@ impl Checker<'_> {
             0..=8_760 => Ok(Duration::from_secs(3_600 * hours)),
             _ => bail!("use 0 to 8760 hours"),
         });
+
         let kind = kind?;
         let trust = if tls { DatabaseTrust::Authorities(ca_file) } else { DatabaseTrust::Plain };
         Some(DatastoreSettings {
@@ -75,10 +80,10 @@ impl Checker<'_> {
         let key = self.text(Key::DatastoreKeyFile, names::absolute_path);
         match (&certificate, &key) {
             (Some(_), None) => {
-                self.refuse(Key::DatastoreKeyFile, "", "the key of the certificate is missing")
+                self.refuse(Key::DatastoreKeyFile, UNSET, "the key of the certificate is missing")
             }
             (None, Some(_)) => {
-                self.refuse(Key::DatastoreCertFile, "", "the certificate of the key is missing")
+                self.refuse(Key::DatastoreCertFile, UNSET, "the certificate of the key is missing")
             }
             _ => {}
         }

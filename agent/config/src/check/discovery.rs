@@ -12,6 +12,8 @@ use muster_core::config::discovery::{
 
 use super::{Checker, Key, Merged, names};
 
+const DNS_PORT: u16 = 53;
+
 /// Whether any key other than the seeds configures a source of peers.
 pub(crate) fn has_discovery_source(merged: &Merged) -> bool {
     let lists = [Key::DiscoveryDnsNames, Key::DiscoverySweepNetworks, Key::DiscoveryExecCommand];
@@ -34,7 +36,7 @@ const FIND_KEYS: [(CloudKind, Key); 6] = [
 impl Checker<'_> {
     /// A standalone machine looks for no peers by default.
     pub(super) fn discovery(&mut self, is_standalone: bool) -> Option<DiscoverySettings> {
-        let names = self.list(Key::DiscoveryDnsNames, service_name);
+        let dns_names = self.list(Key::DiscoveryDnsNames, service_name);
         let servers = self.list(Key::DiscoveryDnsServers, name_server);
         let rate = self.integer(Key::DiscoverySweepRate, |rate| match rate {
             16..=10_000 => Ok(u32::try_from(rate)?),
@@ -55,9 +57,10 @@ impl Checker<'_> {
         }
         let file = self.text(Key::DiscoveryFile, names::absolute_path);
         let clouds = FIND_KEYS.iter().filter_map(|(kind, key)| self.cloud(*kind, *key)).collect();
+
         let (rate, timeout) = (rate?, timeout?);
         Some(DiscoverySettings {
-            dns: (!names.is_empty()).then_some(DnsSettings { names, servers }),
+            dns: (!dns_names.is_empty()).then_some(DnsSettings { names: dns_names, servers }),
             sweep: (!sweep.is_empty()).then_some(SweepSettings { networks: sweep, rate }),
             mdns,
             exec: (!command.is_empty()).then_some(ExecSettings { command, timeout }),
@@ -87,6 +90,7 @@ impl Checker<'_> {
         })
     }
 
+    /// One cloud's section, or `None` without a valid `find`. Its other keys are validated in either case.
     fn cloud(&mut self, kind: CloudKind, key: Key) -> Option<CloudSettings> {
         let find = self.text(key, |text| parse_filter(kind, text));
         // `sibling` finds the first of these keys that exists in this cloud's section, as the sections differ.
@@ -98,6 +102,7 @@ impl Checker<'_> {
         let region = sibling(&["region"]).and_then(|key| self.text(key, plain_word));
         let token_file = secret_file_key.and_then(|key| self.text(key, names::absolute_path));
         let credential = sibling(&["credential-id"]).and_then(|key| self.text(key, plain_word));
+
         let find = find?;
         let find_text = self.merged.text(key)?;
         let uses_cloud_api = find != InstanceFilter::Metadata;
@@ -171,7 +176,7 @@ fn service_name(text: &str) -> anyhow::Result<String> {
 }
 
 fn name_server(text: &str) -> anyhow::Result<SocketAddr> {
-    match names::seed(text, 53) {
+    match names::seed(text, DNS_PORT) {
         Ok(muster_core::config::Seed::Address(address)) => Ok(address),
         _ => bail!("use address, address:port or [v6 address]:port"),
     }

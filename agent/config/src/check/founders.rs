@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use muster_core::founding::quorum::{majority_of, votes_for_listed_founders};
 
 use super::Checker;
@@ -38,22 +38,31 @@ impl Checker<'_> {
             }
             n => Ok(majority_of(usize::try_from(n)?)),
         });
-        let votes = match self.merged.get(Key::Founders) {
+        let votes_needed = match self.merged.get(Key::Founders) {
             // By default, as many votes as there are servers, and at least a majority of `machines`.
             None => servers?.max(min_votes.unwrap_or_default()),
-            Some(_) => self.integer(Key::Founders, |founders| match founders {
-                0 => bail!("at least 1 machine is needed to create the cluster"),
-                1 if servers.is_some_and(|servers| servers != 1) => bail!("1 is allowed only with servers = 1: with one founder, every machine that sees no other one would create a cluster of its own"),
-                n => match (usize::try_from(n), min_votes) {
-                    (Ok(n), Some(min_votes)) if n < min_votes => bail!(
-                        "too small for machines = {}, which needs {min_votes}. Remove founders: it follows from machines",
-                        self.merged.whole_number(Key::Machines).unwrap_or_default()
-                    ),
-                    (n, _) => n.ok().context("too large"),
-                },
-            })?,
+            Some(_) => self.check_founder_count(servers, min_votes)?,
         };
-        Some(Founders { votes_needed: votes, listed: BTreeSet::new() })
+        Some(Founders { votes_needed, listed: BTreeSet::new() })
+    }
+
+    /// Validates `founders` where it is a number. `min_votes` is the majority of `machines`, if that is set.
+    fn check_founder_count(&mut self, servers: Option<usize>, min_votes: Option<usize>) -> Option<usize> {
+        let machines = self.merged.whole_number(Key::Machines).unwrap_or_default();
+        self.integer(Key::Founders, |founders| {
+            ensure!(founders > 0, "at least 1 machine is needed to create the cluster");
+            ensure!(
+                founders > 1 || servers.is_none_or(|servers| servers == 1),
+                "1 is allowed only with servers = 1: with one founder, every machine that sees no other one would create a cluster of its own"
+            );
+            let founders = usize::try_from(founders).ok().context("too large")?;
+            let min_votes = min_votes.unwrap_or_default();
+            ensure!(
+                founders >= min_votes,
+                "too small for machines = {machines}, which needs {min_votes}. Remove founders: it follows from machines"
+            );
+            Ok(founders)
+        })
     }
 
     /// Validates `founders` where it is a list of addresses.

@@ -15,18 +15,22 @@ use crate::problem::MAX_PROBLEMS;
 /// unknown key, and an agent does not start. A key that resembles no known flag is left alone, because it may
 /// belong to a newer release.
 pub fn find_misspelt_flags(table: &BTreeMap<String, Value>) -> Vec<(String, &'static str)> {
-    let find_similar = |key: &str| {
-        if key.len() <= 5 || owner_of_flag(key).is_some() {
-            return None;
-        }
-        let distance = |flag: &&str| strsim::damerau_levenshtein(key, flag);
-        list_operator_flags()
-            .filter(|flag| flag.len().abs_diff(key.len()) <= 2 && distance(flag) <= 2)
-            .min_by_key(distance)
-    };
-    // Limit the work on a huge table. k3s has only about 120 flags.
-    let keys = table.keys().take(1_000);
-    keys.filter_map(|key| Some((key.clone(), find_similar(plain_key(key))?))).take(MAX_PROBLEMS).collect()
+    /// Limits the work on a huge table. k3s has only about 120 flags.
+    const MAX_KEYS: usize = 1_000;
+
+    let with_similar_flag = |key: &String| find_similar_flag(plain_key(key)).map(|flag| (key.clone(), flag));
+    table.keys().take(MAX_KEYS).filter_map(with_similar_flag).take(MAX_PROBLEMS).collect()
+}
+
+/// The flag that is at most two edits away from `key`. `None` for a short key, and for one that is a flag itself.
+fn find_similar_flag(key: &str) -> Option<&'static str> {
+    if key.len() <= 5 || owner_of_flag(key).is_some() {
+        return None;
+    }
+    let distance = |flag: &&str| strsim::damerau_levenshtein(key, flag);
+    list_operator_flags()
+        .filter(|flag| flag.len().abs_diff(key.len()) <= 2 && distance(flag) <= 2)
+        .min_by_key(distance)
 }
 
 /// An argument of etcd or of a Kubernetes component that an operator must not set, because k3s or Muster does.
@@ -153,7 +157,7 @@ fn find_reserved<'a>(key: &'a str, value: &'a Value) -> impl Iterator<Item = &'s
 
 /// The strings in a value, which may be a list.
 pub(super) fn strings(value: &Value) -> impl Iterator<Item = &str> {
-    value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice).iter().filter_map(Value::as_str)
+    crate::items(value).filter_map(Value::as_str)
 }
 
 /// The normalised name in `name=value`, without the trailing `+` or `-` that makes k3s add to its own value.

@@ -140,6 +140,7 @@ impl<'a> Checker<'a> {
             if self.keyword(Key::Founding) == "auto" { FoundingMode::Auto } else { FoundingMode::Never };
         let day = |text: &str| parse_day(text).context("use a day, such as \"2026-12-31\"");
         let founding_until = self.text(Key::FoundingUntil, day);
+
         let gossip_port = self.integer(Key::GossipPort, |port| {
             ensure!(!K3S_UDP_PORTS.contains(&port), "this UDP port is taken by k3s's own network");
             names::port(port)
@@ -147,6 +148,8 @@ impl<'a> Checker<'a> {
         // If the port was refused, any port will do to check the seeds.
         let seeds = self.seeds(founders.as_ref(), gossip_port.unwrap_or(1));
         self.warn_of_items(Key::Seeds, names::warn_of_address_range);
+
+        // These paths are only validated here. The tokens themselves come in `secrets`.
         for key in [Key::TokenFile, Key::PreviousTokenFile, Key::K3sTokenFile, Key::K3sAgentTokenFile] {
             self.text(key, names::absolute_path);
         }
@@ -167,19 +170,28 @@ impl<'a> Checker<'a> {
             let reason = "the ledger must outlive k3s's data: it cannot lie inside k3s.data-dir";
             self.refuse(Key::StateDir, &state.display().to_string(), reason);
         }
+
         let host = self.host();
         let (api_addresses, floating_address) = self.api(&node_ips);
         let discovery = self.discovery(is_standalone_machine(self.merged));
         let timing = self.timing();
-        let (pool, pools) = (self.own_pool(), self.pools());
+        let pool = self.own_pool();
+        let pools = self.pools();
         let healing = self.healing();
         let mut backups = self.backups();
+
+        // Return early only from here on, so that every key above has reported its errors.
         let secrets = secrets?;
         if let GroupToken::Worker(_) = secrets.token {
             // Backups are encrypted with a key that a machine with only a worker token does not have.
             backups.on = false;
             backups.store = None;
         }
+        let founding_days = match secrets.token.cluster() {
+            // A token that replaced another one belongs to an existing cluster, so it must never create one.
+            Some(token) if has_predecessor(token) => Some(FoundingDays::NEVER),
+            token => FoundingDays::of(token.and_then(TokenDate::of), founding_until),
+        };
         let founders = founders?;
         Some(Settings {
             cluster: cluster?,
@@ -191,11 +203,7 @@ impl<'a> Checker<'a> {
             balancer_engine: engine,
             zone,
             founding,
-            founding_days: match secrets.token.cluster() {
-                // A token that replaced another one belongs to an existing cluster, so it must never create one.
-                Some(token) if has_predecessor(token) => Some(FoundingDays::NEVER),
-                token => FoundingDays::of(token.and_then(TokenDate::of), founding_until),
-            },
+            founding_days,
             seeds,
             discovery: discovery?,
             token: secrets.token,
@@ -491,12 +499,11 @@ impl<'a> Checker<'a> {
         table
     }
 
-    /// Warns of list items that are probably mistakes.
     fn warn_of_items(&mut self, key: Key, find_warning: impl Fn(&str) -> Option<String>) {
-        for (text, reason) in
-            self.merged.list(key).iter().filter_map(|text| Some((text, find_warning(text)?)))
-        {
-            self.warnings.push(self.refusal(key, text, reason));
+        for text in self.merged.list(key) {
+            if let Some(reason) = find_warning(text) {
+                self.warnings.push(self.refusal(key, text, reason));
+            }
         }
     }
 
@@ -526,7 +533,7 @@ impl<'a> Checker<'a> {
         read(text).map_err(|reason| self.refuse(key, text, reason)).ok()
     }
 
-    /// The value of a key that takes only its keywords.
+    /// The value of a key that takes only its keywords. Any other word is recorded as a problem, but still returned.
     fn keyword(&mut self, key: Key) -> &'a str {
         self.text(key, |text| words::keyword(key, text));
         self.merged.text(key).unwrap_or_default()

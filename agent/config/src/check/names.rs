@@ -111,29 +111,21 @@ const LONGEST_LABEL: usize = 63;
 /// Parses a node name as Kubernetes accepts it (RFC 1123 subdomain). `localhost` is refused, because every
 /// machine has that name.
 pub fn node_name(text: &str) -> anyhow::Result<String> {
-    let is_valid =
-        |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'.';
-    let is_alphanumeric = |byte: Option<u8>| byte.is_some_and(|byte| byte.is_ascii_alphanumeric());
-    let are_parts_valid = text.split('.').all(|part| {
-        (1..=63).contains(&part.len())
-            && is_alphanumeric(part.bytes().next())
-            && is_alphanumeric(part.bytes().last())
-    });
-    // The kubelet makes it the value of the label `kubernetes.io/hostname`.
+    // The kubelet makes the name the value of the label `kubernetes.io/hostname`.
     if text.len() > LONGEST_LABEL {
-        let short =
-            text.split('.').next().filter(|short| short.len() <= LONGEST_LABEL && short.len() < text.len());
-        let advice = short.map_or_else(String::new, |short| {
-            format!(". Set node-name = \"{short}\", if no other machine is called that")
-        });
+        let advice = match text.split_once('.') {
+            Some((short, _)) if short.len() <= LONGEST_LABEL => {
+                format!(". Set node-name = \"{short}\", if no other machine is called that")
+            }
+            _ => String::new(),
+        };
         bail!("it has {} characters, and Kubernetes takes {LONGEST_LABEL}{advice}", text.len());
     }
-    if !text.bytes().all(is_valid) || !are_parts_valid {
-        let corrected: String = text
-            .to_ascii_lowercase()
-            .chars()
-            .map(|c| if c.is_ascii() && is_valid(c as u8) { c } else { '-' })
-            .collect();
+
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-' || c == '.';
+    let is_valid_part = |part: &str| !part.is_empty() && !part.starts_with('-') && !part.ends_with('-');
+    if !text.chars().all(is_allowed) || !text.split('.').all(is_valid_part) {
+        let corrected = text.to_ascii_lowercase().replace(|c: char| !is_allowed(c), "-");
         let corrected = corrected.trim_matches(['-', '.']);
         let advice =
             if corrected.is_empty() { String::new() } else { format!(". Set node-name = \"{corrected}\"") };
@@ -191,8 +183,7 @@ pub fn founder(text: &str) -> anyhow::Result<IpAddr> {
     if text.parse::<IpAddr>().is_ok() {
         return node_ip(text);
     }
-    let bare = text.split_once("://").map_or(text, |(_, rest)| rest).split('/').next().unwrap_or_default();
-    if let Some(found) = address_and_port(bare, API_PORT) {
+    if let Some(found) = address_and_port(without_scheme_and_path(text), API_PORT) {
         bail!("a founder is named by its address alone. Write \"{}\"", found.ip());
     }
     let host = text.rsplit_once(':').map_or(text, |(host, _)| host);
@@ -205,15 +196,16 @@ pub fn founder(text: &str) -> anyhow::Result<IpAddr> {
 
 /// Parses a floating address. People often add its port or its network.
 pub fn floating_address(text: &str) -> anyhow::Result<IpAddr> {
-    let host = text.split_once("://").map_or(text, |(_, rest)| rest);
-    let bare_host = host.split('/').next().unwrap_or(host);
-    let bare_host = address_and_port(bare_host, API_PORT)
-        .map_or_else(|| bare_host.to_owned(), |found| found.ip().to_string());
-    match node_ip(&bare_host) {
-        Ok(address) if text.parse::<IpAddr>().is_ok() => Ok(address),
-        Ok(address) => bail!("it is an address alone. Write \"{address}\""),
-        Err(_) => bail!("use one IPv4 or IPv6 address that machines can reach, such as 10.0.1.100"),
-    }
+    let advice = "use one IPv4 or IPv6 address that machines can reach, such as 10.0.1.100";
+    let found = address_and_port(without_scheme_and_path(text), API_PORT).context(advice)?;
+    let address = node_ip(&found.ip().to_string()).ok().context(advice)?;
+    ensure!(text.parse::<IpAddr>().is_ok(), "it is an address alone. Write \"{address}\"");
+    Ok(address)
+}
+
+fn without_scheme_and_path(text: &str) -> &str {
+    let rest = text.split_once("://").map_or(text, |(_, rest)| rest);
+    rest.split_once('/').map_or(rest, |(authority, _)| authority)
 }
 
 /// One address of this node, or one of IPv4 and one of IPv6 with a comma between them.
@@ -259,28 +251,30 @@ pub fn networks(text: &str) -> anyhow::Result<Vec<Cidr>> {
 pub fn k3s_version(text: &str) -> anyhow::Result<String> {
     let prefix = if text.starts_with('v') { "" } else { "v" };
     let build = if text.contains('+') { "" } else { "+k3s1" };
-    let text = &format!("{prefix}{text}{build}");
-    let is_number =
-        |text: &str| !text.is_empty() && text.len() <= 5 && text.bytes().all(|b| b.is_ascii_digit());
-    let has_three_numbers = |text: &str| text.split('.').count() == 3 && text.split('.').all(is_number);
-    let is_release_candidate = |text: &str| text.strip_prefix("rc").is_some_and(is_number);
-    // Builds of a commit, which k3s publishes in addition to its releases, carry `+k3s-<commit>`.
-    let is_commit = |text: &str| {
-        let hex = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
-        text.strip_prefix('-').is_some_and(|text| (7..=40).contains(&text.len()) && text.bytes().all(hex))
-    };
-    let is_valid = text.strip_prefix('v').and_then(|text| text.split_once("+k3s")).is_some_and(
-        |(kubernetes, release)| {
-            let kubernetes = match kubernetes.split_once('-') {
-                Some((version, rest)) if is_release_candidate(rest) => version,
-                Some(_) => return false,
-                None => kubernetes,
-            };
-            has_three_numbers(kubernetes) && (is_number(release) || is_commit(release))
-        },
+    let version = format!("{prefix}{text}{build}");
+    ensure!(
+        is_k3s_version(&version),
+        "a k3s version looks like v1.33.1+k3s1; it is pinned, channels are not followed"
     );
-    ensure!(is_valid, "a k3s version looks like v1.33.1+k3s1; it is pinned, channels are not followed");
-    Ok(text.to_owned())
+    Ok(version)
+}
+
+/// Whether this is like `v1.33.1+k3s1`, `v1.34.0-rc1+k3s1`, or a build of a commit, such as `v1.33.1+k3s-0a1b2c3`.
+fn is_k3s_version(text: &str) -> bool {
+    let is_number = |text: &str| (1..=5).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_digit());
+    let is_commit = |text: &str| {
+        (7..=40).contains(&text.len()) && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
+    };
+    let Some((kubernetes, build)) = text.strip_prefix('v').and_then(|text| text.split_once("+k3s")) else {
+        return false;
+    };
+    let numbers = match kubernetes.split_once("-rc") {
+        Some((numbers, candidate)) if is_number(candidate) => numbers,
+        _ => kubernetes,
+    };
+
+    let has_three_numbers = numbers.split('.').count() == 3 && numbers.split('.').all(is_number);
+    has_three_numbers && (is_number(build) || build.strip_prefix('-').is_some_and(is_commit))
 }
 
 pub fn absolute_path(text: &str) -> anyhow::Result<PathBuf> {

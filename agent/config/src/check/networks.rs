@@ -70,24 +70,9 @@ impl Checker<'_> {
         if self.merged.text(Key::K3sFlannelBackend) == Some("none") {
             return;
         }
-        let table = self.merged.table(Key::K3sServerConfig);
-        let values = table.iter().filter(|(name, _)| plain_key(name) == "kube-controller-manager-arg");
-        let texts = values.flat_map(|(_, value)| strings(value));
-        let arguments: Vec<&str> = texts.flat_map(|text| text.split(',')).collect();
-        let read_argument = |name: &str| {
-            let parse_value = |text: &&str| {
-                text.trim_start_matches('-').strip_prefix(name)?.strip_prefix('=')?.trim().parse().ok()
-            };
-            arguments.iter().rev().find_map(parse_value)
-        };
         let servers = self.merged.whole_number(Key::Servers).unwrap_or(1);
         for network in self.pod_networks() {
-            let mask_argument =
-                if network.is_ipv4() { "node-cidr-mask-size-ipv4" } else { "node-cidr-mask-size-ipv6" };
-            let default_prefix = if network.is_ipv4() { 24 } else { 64 };
-            let node_prefix: u8 = read_argument(mask_argument)
-                .or_else(|| read_argument("node-cidr-mask-size"))
-                .unwrap_or(default_prefix);
+            let node_prefix = self.node_prefix(network);
             let nodes = match node_prefix.checked_sub(network.prefix()) {
                 Some(bits) => 1_u64.checked_shl(bits.into()).unwrap_or(u64::MAX),
                 None => 0,
@@ -103,49 +88,73 @@ impl Checker<'_> {
         }
     }
 
+    /// The prefix length of the subnet that each node gets from this pod network.
+    fn node_prefix(&self, network: Cidr) -> u8 {
+        let table = self.merged.table(Key::K3sServerConfig);
+        let values = table.iter().filter(|(name, _)| plain_key(name) == "kube-controller-manager-arg");
+        let texts = values.flat_map(|(_, value)| strings(value));
+        let arguments: Vec<&str> = texts.flat_map(|text| text.split(',')).collect();
+        let last_value_of = |name: &str| -> Option<u8> {
+            let parse_value = |text: &&str| {
+                text.trim_start_matches('-').strip_prefix(name)?.strip_prefix('=')?.trim().parse().ok()
+            };
+            arguments.iter().rev().find_map(parse_value)
+        };
+
+        let name = if network.is_ipv4() { "node-cidr-mask-size-ipv4" } else { "node-cidr-mask-size-ipv6" };
+        let default_prefix = if network.is_ipv4() { 24 } else { 64 };
+        last_value_of(name).or_else(|| last_value_of("node-cidr-mask-size")).unwrap_or(default_prefix)
+    }
+
     /// The pod networks, the service networks and the DNS address. They are normalised, because machines compare a
     /// hash of these texts.
     pub fn networks(&mut self) -> (Option<String>, Option<String>, Option<String>) {
-        let join_networks =
-            |networks: &[Cidr]| networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let pods = self.text(Key::K3sClusterCidr, names::networks);
         let services = self.text(Key::K3sServiceCidr, |text| {
-            let services = names::networks(text)?;
-            let pods = pods.as_deref().unwrap_or_default();
-            if let Some(pod) = pods.iter().find(|pod| services.iter().any(|service| service.overlaps(**pod)))
-            {
-                bail!("overlaps the pod network {pod} of k3s.cluster-cidr");
-            }
-            let families = |networks: &[Cidr]| {
-                networks
-                    .iter()
-                    .map(|network| names::family(network.is_ipv4()))
-                    .collect::<Vec<_>>()
-                    .join(" and ")
-            };
-            if !pods.is_empty() && families(pods) != families(&services) {
-                bail!(
-                    "it has {}, and k3s.cluster-cidr has {}: both need the same families in the same order",
-                    families(&services),
-                    families(pods)
-                );
-            }
-            Ok(services)
+            parse_service_networks(text, pods.as_deref().unwrap_or_default())
         });
         let dns = self.text(Key::K3sClusterDns, |text| {
-            let addresses: Vec<IpAddr> = text
-                .split(',')
-                .map(|part| part.trim().parse().ok().context("not an IPv4 or IPv6 address"))
-                .collect::<Result<_, _>>()?;
-            let services = services.as_deref().unwrap_or_default();
-            let is_outside = |ip: &&IpAddr| !services.iter().any(|service| service.contains(**ip));
-            match addresses.iter().find(is_outside) {
-                Some(ip) if !services.is_empty() => {
-                    bail!("{ip} lies outside the service network {}", join_networks(services))
-                }
-                _ => Ok(addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")),
-            }
+            parse_dns_addresses(text, services.as_deref().unwrap_or_default())
         });
-        (pods.as_deref().map(join_networks), services.as_deref().map(join_networks), dns)
+        (pods.as_deref().map(join), services.as_deref().map(join), dns.as_deref().map(join))
     }
+}
+
+/// `pods` is empty if the pod networks were refused. They are then not compared.
+fn parse_service_networks(text: &str, pods: &[Cidr]) -> anyhow::Result<Vec<Cidr>> {
+    let services = names::networks(text)?;
+    if let Some(pod) = pods.iter().find(|pod| services.iter().any(|service| service.overlaps(**pod))) {
+        bail!("overlaps the pod network {pod} of k3s.cluster-cidr");
+    }
+
+    let families = |networks: &[Cidr]| {
+        Vec::from_iter(networks.iter().map(|network| names::family(network.is_ipv4()))).join(" and ")
+    };
+    if !pods.is_empty() && families(pods) != families(&services) {
+        bail!(
+            "it has {}, and k3s.cluster-cidr has {}: both need the same families in the same order",
+            families(&services),
+            families(pods)
+        );
+    }
+    Ok(services)
+}
+
+/// `services` is empty if the service networks were refused. They are then not compared.
+fn parse_dns_addresses(text: &str, services: &[Cidr]) -> anyhow::Result<Vec<IpAddr>> {
+    let addresses: Vec<IpAddr> = text
+        .split(',')
+        .map(|part| part.trim().parse().ok().context("not an IPv4 or IPv6 address"))
+        .collect::<Result<_, _>>()?;
+    let is_outside = |ip: &&IpAddr| !services.iter().any(|service| service.contains(**ip));
+    if !services.is_empty()
+        && let Some(ip) = addresses.iter().find(is_outside)
+    {
+        bail!("{ip} lies outside the service network {}", join(services));
+    }
+    Ok(addresses)
+}
+
+fn join<T: ToString>(items: &[T]) -> String {
+    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }

@@ -62,6 +62,7 @@ fn check_name(name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Validates an entry such as `gpu.labels`, and adds its labels or taints to the pool. A k3s flag is only validated.
 fn add_entry(pools: &mut BTreeMap<String, Pool>, entry: &str, value: &Value) -> anyhow::Result<()> {
     let Some((name, key)) = entry.split_once('.') else {
         bail!("each pool is a section of its own, such as [pools.gpu]");
@@ -106,11 +107,8 @@ fn quote_with_reason(text: &str, reason: &impl std::fmt::Display) -> anyhow::Err
 /// The items of a list. As in k3s's `node-label`, one item may hold several, separated by commas.
 fn list_texts(value: &Value) -> anyhow::Result<Vec<&str>> {
     ensure!(items(value).all(Value::is_string), "it must be a list of texts, such as [\"ONE\", \"TWO\"]");
-    Ok(strings(value)
-        .flat_map(|text| text.split(','))
-        .map(str::trim)
-        .filter(|text| !text.is_empty())
-        .collect())
+    let texts = strings(value).flat_map(|text| text.split(','));
+    Ok(texts.map(str::trim).filter(|text| !text.is_empty()).collect())
 }
 
 fn check_flag(pool: &str, flag: &str, value: &Value) -> anyhow::Result<()> {

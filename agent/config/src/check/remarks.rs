@@ -85,14 +85,15 @@ fn misspelt_add_ons(merged: &Merged) -> impl Iterator<Item = String> {
 /// A key that has no effect, because the one that switches its feature on is missing.
 fn find_unused(merged: &Merged, key: Key) -> Option<Remark> {
     let (section, _) = key.name().rsplit_once('.')?;
-    // Other keys belong to a section such as `discovery.aws`, which its key `find` switches on.
     let switch = match key {
         Key::BackupRegion | Key::BackupCredentialsFile | Key::BackupCaFile | Key::BackupRestore => {
             Key::BackupBucket
         }
+        // A section such as `discovery.aws` is switched on by its key `find`. Other sections have no switch.
         _ => Key::named(&format!("{section}.find"))?,
     };
-    let is_at_default = key.default().as_ref() == Some(&merged.get(key)?.value);
+    let setting = merged.get(key)?;
+    let is_at_default = key.default().as_ref() == Some(&setting.value);
     if is_at_default || merged.get(switch).is_some() {
         return None;
     }
@@ -175,15 +176,17 @@ fn advise_on_flag(merged: &Merged, table: Key, flag: &str, value: &Value) -> Opt
             "setting labels or taints that no existing Node would get. Use the labels and taints of a pool: \
              docs/node-pools.md"
         }
-        // k3s has no such flag. A key that does not even look like a flag is not shown, as it may be a pasted secret.
-        None if names::is_flag(flag) && !merged.list(Key::K3sAllowChange).iter().any(|name| name == flag) => {
-            "no flag of k3s, so servers skip it and agents do not start. Remove it. If a newer k3s has it, name it in \
-             k3s.allow-change, too"
-        }
-        None => return None,
         Some(_) => {
             let switch = explain_ignored_flag(merged, flag)?;
             return Some(format!("ignored while {switch}. Change that first, or remove the flag"));
+        }
+        // A key that does not even look like a flag is not shown, because it may be a pasted secret.
+        None if !names::is_flag(flag) => return None,
+        // The operator has declared it a flag of a newer k3s.
+        None if merged.list(Key::K3sAllowChange).iter().any(|name| name == flag) => return None,
+        None => {
+            "no flag of k3s, so servers skip it and agents do not start. Remove it. If a newer k3s has it, name it in \
+             k3s.allow-change, too"
         }
     };
     Some(advice.to_owned())

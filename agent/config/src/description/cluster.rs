@@ -97,15 +97,13 @@ impl Cluster<'_> {
         self.apply_files(&mut applied, description, current)?;
         if mode == Mode::Prune {
             self.prune_files(&mut applied.revision, description, current);
-            // A pruned revision replaces the cluster-wide settings in each machine's own file. A machine that joined by
-            // `muster invite` has the image's defaults only there, so copy them into the revision.
+            // After pruning, machines ignore the cluster-wide settings in their own files. A machine that joined by
+            // `muster invite` has the image's defaults only in its own file, so copy them into the revision.
             let image_defaults = self.sources.list_image_defaults(&applied.revision);
             applied.revision.values.extend(image_defaults);
-            refuse_lost_options(
-                description,
-                &in_force,
-                &self.sources.resolve_for_cluster(&applied.revision),
-            )?;
+
+            let after_pruning = self.sources.resolve_for_cluster(&applied.revision);
+            refuse_lost_options(description, &in_force, &after_pruning)?;
         }
         Ok(applied)
     }
@@ -131,13 +129,15 @@ impl Cluster<'_> {
             };
 
             let is_same = in_force.get(name) == Some(&file.text);
-            if !is_same {
-                changed.push((name, file));
-            } else if restarts_k3s_when_added(name) && !self.missing_elsewhere.contains(&file.path) {
-                // The file is unchanged and no machine lacks it, so avoid a needless restart.
+            // If the file is unchanged and no machine lacks it, avoid a needless restart.
+            if is_same && restarts_k3s_when_added(name) && !self.missing_elsewhere.contains(&file.path) {
                 continue;
             }
+            if !is_same {
+                changed.push((name, file));
+            }
 
+            // Replace whichever file of the revision goes to the same path, even under another name.
             let files = &mut applied.revision.files;
             files.retain(|other, _| !path_of(description, other).is_ok_and(|path| path == file.path));
             files.insert(name.clone(), file.text.clone());
@@ -225,10 +225,10 @@ fn refuse_lost_options(
     for name in SET_BY_OPTIONS {
         let Some(old_setting) = before.get(name) else { continue };
         let stays = after.get(name).is_some_and(|next| next.value == old_setting.value);
+        // A value from a revision does not come from the options with which the cluster was set up.
+        let is_from_revision = matches!(old_setting.origin, SetBy::Revision(_));
         ensure!(
-            stays
-                || description.values.contains_key(name)
-                || matches!(old_setting.origin, SetBy::Revision(_)),
+            stays || description.values.contains_key(name) || is_from_revision,
             "the cluster was set up with {name} = {}, which the description lacks. Add that line, so that pruning \
              does not remove it",
             old_setting.value

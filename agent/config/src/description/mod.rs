@@ -21,7 +21,7 @@ use crate::effective::{SettingsByName, Sources};
 use crate::files::content::{Flaw, check_content, check_referenced_file, detect_kind};
 use crate::files::file_kinds::{DROP_INS, Directories, REGISTRIES, path_of};
 use crate::files::yaml;
-use crate::flag_files::NamedFiles;
+use crate::flag_files::{NamedFile, NamedFiles};
 use crate::keys::{Key, Scope};
 use crate::sources::fragment;
 use crate::sources::revision::masked;
@@ -156,11 +156,8 @@ impl Description {
         let entry = entry.replace('\\', "/");
         let parts: Vec<&str> = entry.split('/').filter(|part| !["", "."].contains(part)).collect();
         let is_absolute = entry.starts_with('/') || parts.first().is_some_and(|drive| drive.ends_with(':'));
-        let is_inside = !is_absolute && !parts.contains(&"..");
-        ensure!(
-            is_inside && !parts.is_empty(),
-            "{entry:?} must be a file or a directory inside the description's directory"
-        );
+        let is_inside = !is_absolute && !parts.is_empty() && !parts.contains(&"..");
+        ensure!(is_inside, "{entry:?} must be a file or a directory inside the description's directory");
 
         let file_count = self.add_tree(&parts.join("/"))?;
         ensure!(file_count > 0, "the directory {entry} has no files. Remove it from the list");
@@ -212,16 +209,13 @@ impl Description {
 
         self.files.push(file);
         let bytes: usize = self.files.iter().map(|file| file.text.len()).sum();
-        ensure!(
-            self.files.len() <= MAX_FILES && bytes <= MAX_BYTES,
-            "a description may have {MAX_FILES} files, with 4 MiB in all"
-        );
+        let fits = self.files.len() <= MAX_FILES && bytes <= MAX_BYTES;
+        ensure!(fits, "a description may have {MAX_FILES} files, with 4 MiB in all");
         Ok(())
     }
 
-    /// Adds the files that the settings name, such as `/etc/x/ca.pem`, if the description's directory has a file
-    /// of that name. The workstation's own file at the full path is never taken.
-    fn add_named_files(&mut self) -> anyhow::Result<()> {
+    /// The files to which the settings, the drop-ins and `registries.yaml` refer by path, such as `/etc/x/ca.pem`.
+    fn list_named_files(&self) -> Vec<NamedFile> {
         let mut named = NamedFiles::new(self);
         for (name, setting) in self.values.iter().filter(|(_, setting)| setting.scope == Scope::Cluster) {
             // A name that is not a key of Muster is a k3s flag, as `TABLE.FLAG`.
@@ -245,8 +239,13 @@ impl Description {
                 _ => {}
             }
         }
+        named.finish()
+    }
 
-        for file in named.finish() {
+    /// Adds each of those files for which the description's directory has a file of the same name, such as `ca.pem`.
+    /// The workstation's own file at the full path is never taken.
+    fn add_named_files(&mut self) -> anyhow::Result<()> {
+        for file in self.list_named_files() {
             self.referenced_paths.insert(file.path.clone());
             let source = file.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             let local_path = self.directory.join(&source);

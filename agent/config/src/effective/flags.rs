@@ -32,7 +32,9 @@ pub(super) fn add_layers(values: &mut SettingsByName, table: Key, file: Option<&
     for (flag, setting) in list_entries(values, table.name()) {
         merge_flag(&mut flags, flag, setting.clone());
     }
-    merge_pool(&mut flags, values, if table == Key::K3sServerConfig { SERVERS } else { AGENTS });
+    merge_pool(&mut flags, values);
+    let role_pool = if table == Key::K3sServerConfig { SERVERS } else { AGENTS };
+    merge_startup_taint(&mut flags, values, role_pool);
 
     let prefix = format!("{}.", table.name());
     values.retain(|name, _| !name.starts_with(&prefix));
@@ -61,47 +63,50 @@ fn read_file(file: &OperatorsFile, table: Key) -> Flags {
 
 /// Merges in the pool's flags. They apply to servers and agents alike, because a promotion does not change a
 /// machine's hardware or pods.
-fn merge_pool(flags: &mut Flags, values: &SettingsByName, role: &str) {
-    // A list of one item, which keeps the origin of the setting that caused it.
-    let with_item = |cause: &Setting, item: &str| Setting { value: json!([item]), ..cause.clone() };
-    let pool = values.get(Key::Pool.name());
+fn merge_pool(flags: &mut Flags, values: &SettingsByName) {
+    let Some(pool) = values.get(Key::Pool.name()) else { return };
+    let name = pool.value.as_str().unwrap_or_default();
 
-    if let Some(pool) = pool {
-        let name = pool.value.as_str().unwrap_or_default();
-        for (flag, setting) in list_entries(values, &format!("pools.{name}")) {
-            let flag = plain_key(flag);
-            let mut setting = setting.clone();
-            // Make a single value a list, so that it is merged with the earlier layers' items.
-            if flag.ends_with("-arg") || flag == "node-taint" {
-                setting.value = items(&setting.value).cloned().collect();
-            }
-            if !is_applied_through_api(flag) {
-                merge_flag(flags, flag, setting);
-            }
+    for (flag, setting) in list_entries(values, &format!("pools.{name}")) {
+        let flag = plain_key(flag);
+        if is_applied_through_api(flag) {
+            continue;
         }
-        merge_flag(flags, "node-label", with_item(pool, &format!("{POOL_LABEL}={name}")));
+        let mut setting = setting.clone();
+        // Make a single value a list, so that it is merged with the earlier layers' items.
+        if flag.ends_with("-arg") || flag == "node-taint" {
+            setting.value = items(&setting.value).cloned().collect();
+        }
+        merge_flag(flags, flag, setting);
     }
+    let label = format!("{POOL_LABEL}={name}");
+    merge_flag(flags, "node-label", Setting { value: json!([label]), ..pool.clone() });
+}
 
-    // A server applies a pool's labels and taints through the API, and a startup taint keeps pods off until then.
-    // Each role has a built-in pool, too.
-    let role_taints = find_setting(values, &format!("pools.{role}.taints"));
-    if let Some(cause) = pool.or(role_taints.filter(|taints| !texts(&taints.value).is_empty())) {
-        merge_flag(flags, "node-taint", with_item(cause, STARTUP_TAINT));
-    }
+/// Adds the taint that keeps pods off a new Node until a server has applied its pools' labels and taints through the
+/// API. A machine needs it if it names a pool, or if the built-in pool of its role has taints.
+fn merge_startup_taint(flags: &mut Flags, values: &SettingsByName, role_pool: &str) {
+    let named_pool = values.get(Key::Pool.name());
+    let role_taints = find_setting(values, &format!("pools.{role_pool}.taints"));
+    let cause = match (named_pool, role_taints) {
+        (Some(pool), _) => pool,
+        (None, Some(taints)) if !texts(&taints.value).is_empty() => taints,
+        (None, _) => return,
+    };
+    merge_flag(flags, "node-taint", Setting { value: json!([STARTUP_TAINT]), ..cause.clone() });
 }
 
 /// A later value replaces an earlier one. Lists are merged: a later `name=value` replaces the earlier items of that
 /// name, unless the flag ends in `+`, which only appends.
 fn merge_flag(flags: &mut Flags, flag: &str, mut later: Setting) {
-    let appends = flag.ends_with('+');
-
-    if let Some((_, earlier)) = flags.get(plain_key(flag))
-        && (appends || earlier.value.is_array() || later.value.is_array())
-    {
-        let replaced: Vec<&str> =
-            if appends { Vec::new() } else { items(&later.value).filter_map(name_of).collect() };
-        let stays = |item: &&Json| name_of(item).is_none_or(|name| !replaced.contains(&name));
-        later.value = items(&earlier.value).filter(stays).chain(items(&later.value)).cloned().collect();
+    if let Some((_, earlier)) = flags.get(plain_key(flag)) {
+        if flag.ends_with('+') {
+            later.value = items(&earlier.value).chain(items(&later.value)).cloned().collect();
+        } else if earlier.value.is_array() || later.value.is_array() {
+            let replaced: Vec<&str> = items(&later.value).filter_map(name_of).collect();
+            let stays = |item: &&Json| name_of(item).is_none_or(|name| !replaced.contains(&name));
+            later.value = items(&earlier.value).filter(stays).chain(items(&later.value)).cloned().collect();
+        }
     }
     flags.insert(plain_key(flag).to_owned(), (flag.to_owned(), later));
 }

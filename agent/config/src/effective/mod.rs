@@ -111,12 +111,8 @@ impl Effective {
         }
 
         let flags_from_settings = self.merged.table(Key::K3sServerConfig);
-        k3s.local_flags = k3s
-            .server_config
-            .keys()
-            .filter(|flag| !flags_from_settings.contains_key(*flag))
-            .cloned()
-            .collect();
+        let local_flags = k3s.server_config.keys().filter(|flag| !flags_from_settings.contains_key(*flag));
+        k3s.local_flags = local_flags.cloned().collect();
         k3s.local_tls_san.clone_from(&self.own_tls_san);
     }
 }
@@ -157,21 +153,27 @@ impl Sources {
     /// Each layer wins over those before it: this machine's own settings, the imported ones, the revision, and
     /// `override.toml`.
     fn resolve_keys(&self, revision: &Revision, overrides: &BTreeMap<String, Json>) -> Effective {
-        let mut base = self.local.clone();
+        let mut own = self.local.clone();
         for key in Key::ALL.iter().filter(|key| self.find_deciding_source(**key, revision).is_some()) {
-            base.reset(*key, extract_local_part(*key, &self.local));
+            own.reset(*key, extract_local_part(*key, &self.local));
         }
-        self.inherited.apply(&mut base);
+        self.inherited.apply(&mut own);
         let permanent_warning =
-            self.permanent.as_ref().and_then(|flags| permanent::apply_cluster_values(&mut base, flags));
+            self.permanent.as_ref().and_then(|flags| permanent::apply_cluster_values(&mut own, flags));
 
-        let mut merged = base.clone();
-        let mut origins = BTreeMap::new();
         let mut layers = Vec::new();
-        if !revision.is_complete() && self.follows_import() {
-            layers.extend(self.imported.iter().map(|imported| (&imported.values, SetBy::Imported)));
+        if let Some(imported) = &self.imported
+            && self.follows_import()
+            && !revision.is_complete()
+        {
+            layers.push((&imported.values, SetBy::Imported));
         }
-        layers.extend([(&revision.values, SetBy::Revision(revision.number)), (overrides, SetBy::Override)]);
+        layers.push((&revision.values, SetBy::Revision(revision.number)));
+        layers.push((overrides, SetBy::Override));
+
+        let mut merged = own.clone();
+        // `merged` has one origin for a whole table, but each flag in the table needs its own.
+        let mut origins = BTreeMap::new();
         for (layer, origin) in layers {
             for (name, value) in layer {
                 // Skip a value that does not fit its key. The loader has reported it, or it comes from a newer
@@ -186,7 +188,7 @@ impl Sources {
         for key in Key::ALL {
             let Some(sourced) = merged.get(*key) else { continue };
             for (name, setting) in flatten(*key, sourced) {
-                let origin = origins.get(&name).cloned().unwrap_or_else(|| base.origin(*key));
+                let origin = origins.get(&name).cloned().unwrap_or_else(|| own.origin(*key));
                 values.insert(name, Setting { origin, ..setting });
             }
         }
@@ -215,8 +217,6 @@ impl Sources {
     fn list_overridden(&self, effective: &Effective, revision: &Revision) -> Vec<Overridden> {
         let mut lines = Vec::new();
         for key in Key::ALL {
-            let deciding_source = self.find_deciding_source(*key, revision);
-
             for layer in self.local.list_layers(*key) {
                 let SetBy::File { path, .. } = &layer.origin else { continue };
                 if layer.origin.is_default() {
@@ -224,31 +224,47 @@ impl Sources {
                 }
 
                 for (name, line) in flatten(*key, layer) {
-                    // Find the source that wins over this line. The first matching arm decides.
-                    let winner = match (find_setting(&effective.values, &name), &deciding_source) {
-                        (Some(in_force), _) if in_force.value == line.value => continue,
-                        // A value that the cluster keeps for life has a warning of its own.
-                        (Some(in_force), _) if in_force.origin == SetBy::Cluster => continue,
-                        // A later source on this machine has replaced the line, so the import is not the cause.
-                        (_, Some(SetBy::Imported)) if layer.origin != self.local.origin(*key) => {
-                            self.local.origin(*key)
-                        }
-                        (Some(in_force), None) => in_force.origin.clone(),
-                        (Some(in_force), _)
-                            if matches!(in_force.origin, SetBy::Override | SetBy::Revision(_)) =>
-                        {
-                            in_force.origin.clone()
-                        }
-                        (_, Some(deciding_source)) => deciding_source.clone(),
-                        // No warning: a later file sets an empty table on purpose, to drop the earlier flags.
-                        _ if self.local.table(*key).is_empty() => continue,
-                        _ => self.local.origin(*key),
-                    };
-                    lines.push(Overridden::new(*key, &name, &layer.origin, winner, path.clone()));
+                    let in_force = find_setting(&effective.values, &name);
+                    if let Some(winner) = self.find_winner(*key, &line, in_force, revision) {
+                        lines.push(Overridden::new(*key, &name, &line.origin, winner, path.clone()));
+                    }
                 }
             }
         }
         lines
+    }
+
+    /// The source that wins over one `line` of this machine's files. `None` if the line needs no warning.
+    fn find_winner(
+        &self,
+        key: Key,
+        line: &Setting,
+        in_force: Option<&Setting>,
+        revision: &Revision,
+    ) -> Option<SetBy> {
+        let has_effect = in_force.is_some_and(|setting| setting.value == line.value);
+        // A value that the cluster keeps for life has a warning of its own.
+        let is_permanent = in_force.is_some_and(|setting| setting.origin == SetBy::Cluster);
+        if has_effect || is_permanent {
+            return None;
+        }
+
+        let deciding_source = self.find_deciding_source(key, revision);
+        let last_local_source = self.local.origin(key);
+        if deciding_source == Some(SetBy::Imported) && line.origin != last_local_source {
+            // A later source on this machine has replaced the line, so the import is not the cause.
+            return Some(last_local_source);
+        }
+        if let Some(Setting { origin, .. }) = in_force
+            && (deciding_source.is_none() || matches!(origin, SetBy::Override | SetBy::Revision(_)))
+        {
+            return Some(origin.clone());
+        }
+        if deciding_source.is_some() {
+            return deciding_source;
+        }
+        // A later table lacks the line's flag. An empty one gets no warning, because it drops all flags on purpose.
+        if self.local.table(key).is_empty() { None } else { Some(last_local_source) }
     }
 }
 

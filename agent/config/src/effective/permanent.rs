@@ -9,15 +9,15 @@ use crate::merge::{Merged, SetBy, SourcedValue};
 use crate::sources::k3s_files::{DATABASE_FLAG, PermanentFlags};
 use crate::{networks, texts};
 
-/// Puts the cluster's values in place of the configured ones, and reports those that differ.
+/// Puts the cluster's values in place of the configured ones. Returns a warning if any of them differ.
 pub(super) fn apply_cluster_values(merged: &mut Merged, recorded: &PermanentFlags) -> Option<Why> {
     let mut differences = Vec::new();
     let mut corrections = Vec::new();
 
     for key in [Key::K3sClusterCidr, Key::K3sServiceCidr, Key::K3sClusterDomain, Key::K3sClusterDns] {
         let name = key.name();
-        let in_cluster =
-            recorded.get(name.trim_start_matches("k3s.")).map(|text| normalise(text)).unwrap_or_default();
+        let flag = name.trim_start_matches("k3s.");
+        let in_cluster = recorded.get(flag).map(|text| normalise(text)).unwrap_or_default();
         let configured = normalise(merged.text(key).unwrap_or_default());
         // An empty DNS address means k3s's default. For the other keys, empty means that no value was recorded.
         let is_unrecorded = in_cluster.is_empty() && key != Key::K3sClusterDns;
@@ -27,9 +27,11 @@ pub(super) fn apply_cluster_values(merged: &mut Merged, recorded: &PermanentFlag
 
         differences.push(format!("{name} is {configured:?} there and {in_cluster:?} in this cluster"));
         corrections.push(format!("{name} = {in_cluster:?}"));
-        let replacement = (!in_cluster.is_empty())
-            .then_some(SourcedValue { value: Value::Text(in_cluster), origin: SetBy::Cluster });
-        merged.reset(key, replacement);
+        if in_cluster.is_empty() {
+            merged.reset(key, None);
+        } else {
+            merged.reset(key, Some(SourcedValue { value: Value::Text(in_cluster), origin: SetBy::Cluster }));
+        }
     }
 
     let configures_database = merged.text(Key::DatastoreKind).is_some_and(|kind| kind != "etcd");
@@ -41,13 +43,16 @@ pub(super) fn apply_cluster_values(merged: &mut Merged, recorded: &PermanentFlag
         }
     }
 
+    if differences.is_empty() {
+        return None;
+    }
     let detail = format!("the settings differ from this cluster: {}", differences.join("; "));
     let next = format!(
         "this cannot be changed in an existing cluster, so this machine keeps using what the cluster has. Put it back in Muster's \
          settings: {}",
         corrections.join(", ")
     );
-    (!differences.is_empty()).then(|| Why::new(Rule::ClusterKeeps, detail, next))
+    Some(Why::new(Rule::ClusterKeeps, detail, next))
 }
 
 /// One spelling for a list of networks or addresses.

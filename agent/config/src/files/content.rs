@@ -8,7 +8,7 @@ use muster_core::config::k3s_flags::{describes_one_machine, is_for_agents, plain
 use muster_core::types::brief;
 use serde_json::Value;
 
-use super::file_kinds::{FileKind, PACKAGED_ADD_ONS, REGISTRIES};
+use super::file_kinds::{AUDIT, FileKind, PACKAGED_ADD_ONS, REGISTRIES};
 use super::registries::find_wrong_type;
 use super::yaml::{self, read_documents};
 use crate::texts;
@@ -53,11 +53,11 @@ fn list_keys(document: &Value) -> impl Iterator<Item = &str> {
     document.as_object().into_iter().flatten().map(|(key, _)| key.as_str())
 }
 
-/// The first part of a `registries.yaml` that k3s does not read, and what belongs there.
+/// A message about the first part of a `registries.yaml` that k3s does not read.
 fn find_unknown_in_registries(document: &Value) -> Option<String> {
     const SECTIONS: [&str; 3] = ["mirrors", "configs", "auths"];
     if let Some(key) = list_keys(document).find(|key| !SECTIONS.contains(key)) {
-        return Some(format!("the key {:?}. It reads mirrors and configs", brief(key)));
+        return Some(format!("k3s does not know the key {:?}. It reads mirrors and configs", brief(key)));
     }
 
     for (section, known_keys) in [("mirrors", ["endpoint", "rewrite"]), ("configs", ["auth", "tls"])] {
@@ -70,9 +70,9 @@ fn find_unknown_in_registries(document: &Value) -> Option<String> {
             other => other.is_null(),
         };
         if !is_valid {
+            let known = known_keys.join(" and ");
             return Some(format!(
-                "a part of {section}. Below each registry it reads {}",
-                known_keys.join(" and ")
+                "k3s does not know a part of {section}. Below each registry it reads {known}"
             ));
         }
     }
@@ -91,17 +91,22 @@ fn is_component_config(document: &Value) -> bool {
 
 /// Infers a file's kind from its name and content. `None` if that is unclear.
 pub fn detect_kind(file_name: &str, text: &str) -> anyhow::Result<Option<FileKind>> {
-    match file_name.rsplit('.').next() {
-        _ if [REGISTRIES, "registries.yml"].contains(&file_name) => return Ok(Some(FileKind::Registries)),
+    if [REGISTRIES, "registries.yml"].contains(&file_name) {
+        return Ok(Some(FileKind::Registries));
+    }
+    let must_parse = match file_name.rsplit('.').next() {
         // A file `NAME.skip` makes k3s ignore the manifest `NAME`.
         Some("skip") => return Ok(Some(FileKind::Manifest)),
         Some("tmpl") => return Ok(Some(FileKind::Containerd)),
-        Some("yaml" | "yml" | "json") => {}
-        _ if read_documents(text).is_err() => return Ok(None),
-        _ => {}
-    }
+        Some("yaml" | "yml" | "json") => true,
+        _ => false,
+    };
 
-    let documents = read_documents(text)?;
+    let documents = match read_documents(text) {
+        Ok(documents) => documents,
+        Err(error) if must_parse => return Err(error.into()),
+        Err(_) => return Ok(None),
+    };
     let first = documents.first().context("the file is empty")?;
     let version = text_at(first, "/apiVersion");
 
@@ -115,8 +120,10 @@ pub fn detect_kind(file_name: &str, text: &str) -> anyhow::Result<Option<FileKin
         Some(FileKind::Manifest)
     } else if find_unknown_in_registries(first).is_none() {
         Some(FileKind::Registries)
+    } else if list_keys(first).any(|key| is_for_agents(plain_key(key))) {
+        Some(FileKind::DropIn)
     } else {
-        list_keys(first).any(|key| is_for_agents(plain_key(key))).then_some(FileKind::DropIn)
+        None
     })
 }
 
@@ -129,14 +136,12 @@ pub fn list_objects(text: &str) -> anyhow::Result<BTreeSet<String>> {
         for object in document["items"].as_array().map_or(std::slice::from_ref(&document), Vec::as_slice) {
             let kind = text_at(object, "/kind");
             let name = text_at(object, "/metadata/name");
+            let is_complete = ![text_at(object, "/apiVersion"), kind, name].contains(&"");
             ensure!(
                 !is_component_config(object),
                 "document {number} configures a program, and is not an object"
             );
-            ensure!(
-                ![text_at(object, "/apiVersion"), kind, name].contains(&""),
-                "document {number} needs apiVersion, kind and metadata.name"
-            );
+            ensure!(is_complete, "document {number} needs apiVersion, kind and metadata.name");
 
             objects.insert(brief(&match text_at(object, "/metadata/namespace") {
                 "" | "default" => format!("{kind} {name}"),
@@ -185,8 +190,8 @@ pub fn check_content<'a>(
             if let Some(cause) = documents.first().and_then(find_wrong_type) {
                 return Err(Flaw::Unusable(cause));
             }
-            if let Some(unknown) = documents.first().and_then(find_unknown_in_registries) {
-                return Err(Flaw::Ignored(format!("k3s does not know {unknown}")));
+            if let Some(cause) = documents.first().and_then(find_unknown_in_registries) {
+                return Err(Flaw::Ignored(cause));
             }
         }
         Some(FileKind::DropIn) => check_flags(text)?,
@@ -202,10 +207,9 @@ pub fn check_content<'a>(
 /// Checks the content of the file whose path is the value of `setting`. Only an audit policy is checked, because
 /// the API server would not start with a bad one.
 pub fn check_referenced_file(setting: &str, text: &str) -> anyhow::Result<()> {
+    let no_other_files = [].into_iter();
     if setting == "audit-policy-file"
-        // The kind's prefix stands in for a file name, and no other files come with it.
-        && let Err(Flaw::Unusable(cause)) =
-            check_content(FileKind::AuditPolicy.prefix(), text, [].into_iter())
+        && let Err(Flaw::Unusable(cause)) = check_content(AUDIT, text, no_other_files)
     {
         anyhow::bail!(cause);
     }

@@ -115,13 +115,16 @@ impl FileKind {
     /// Whether `suffix` is a valid name after this kind's prefix. Files that k3s or Muster writes are refused.
     fn accepts(self, paths: &impl Directories, suffix: &str) -> bool {
         let parts: Vec<&str> = suffix.split('/').collect();
+        let has_fixed_name = matches!(self, Self::Registries | Self::AuditPolicy);
+        if !has_fixed_name && !parts.iter().all(|part| is_safe_component(part)) {
+            return false;
+        }
         let is_file_ending_in =
             |endings: &[&str]| parts.len() == 1 && endings.iter().any(|ending| suffix.ends_with(ending));
         let is_written_by_muster = suffix.contains("-muster");
 
         match self {
             Self::Registries | Self::AuditPolicy => suffix.is_empty(),
-            _ if !parts.iter().all(|part| is_safe_component(part)) => false,
             Self::DropIn => is_file_ending_in(&[".yaml", ".yml"]),
             Self::Manifest => is_file_ending_in(&[".yaml", ".yml", ".json", ".skip"]),
             Self::ServerPod | Self::StaticPod => parts.len() == 1,
@@ -158,8 +161,9 @@ impl FileKind {
 
 /// Whether this is a harmless part of a path. The colon is allowed for the port of a registry.
 fn is_safe_component(part: &str) -> bool {
+    const MAX_LENGTH: usize = 100 + ".yaml".len();
     part.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
-        && part.len() <= 105
+        && part.len() <= MAX_LENGTH
         && part.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:".contains(c))
 }
 
@@ -189,12 +193,8 @@ pub fn path_of(paths: &impl Directories, name: &str) -> anyhow::Result<PathBuf> 
     let kind =
         FileKind::of(name).with_context(|| format!("this Muster knows no file like {:?}", brief(name)))?;
     let suffix = &name[kind.prefix().len()..];
-    ensure!(
-        kind.accepts(paths, suffix),
-        "the name {:?} is not allowed. {}",
-        brief(suffix),
-        kind.describe_names()
-    );
+    let advice = kind.describe_names();
+    ensure!(kind.accepts(paths, suffix), "the name {:?} is not allowed. {advice}", brief(suffix));
 
     Ok(if suffix.is_empty() { kind.base_path(paths) } else { kind.base_path(paths).join(suffix) })
 }

@@ -55,16 +55,20 @@ pub fn entries(text: &str) -> Result<Vec<(String, Value)>, YamlError> {
 /// The normalised keys of a YAML mapping. A repeated key replaces the earlier value, unless it ends in `+`. If
 /// a key has two spellings, such as `debug` and `--debug`, their values are joined into one list.
 pub fn read_flags(text: &str) -> Result<BTreeMap<String, Value>, YamlError> {
-    let mut flags = BTreeMap::new();
+    let mut as_written = BTreeMap::new();
     for (key, value) in entries(text)? {
-        match key.trim().strip_suffix('+') {
-            Some(key) => append(&mut flags, key, value),
-            None => drop(flags.insert(key.trim().to_owned(), value)),
+        if let Some(key) = key.trim().strip_suffix('+') {
+            append(&mut as_written, key, value);
+        } else {
+            as_written.insert(key.trim().to_owned(), value);
         }
     }
-    let mut plain = BTreeMap::new();
-    flags.into_iter().for_each(|(key, value)| append(&mut plain, plain_key(&key), value));
-    Ok(plain)
+
+    let mut normalised = BTreeMap::new();
+    for (key, value) in as_written {
+        append(&mut normalised, plain_key(&key), value);
+    }
+    Ok(normalised)
 }
 
 fn append(keys: &mut BTreeMap<String, Value>, key: &str, value: Value) {
@@ -121,7 +125,7 @@ fn read_entries(
     }
 
     let mut reader = Reader { events: parse(text), anchors: BTreeMap::new(), usage, line: 1, dialect };
-    reader.document().map_err(|fault| find_non_breaking_space(text).unwrap_or(fault))
+    reader.read_document().map_err(|fault| find_non_breaking_space(text).unwrap_or(fault))
 }
 
 fn parse(text: &str) -> Parser<'_, StrInput<'_>> {
@@ -235,7 +239,7 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn next(&mut self) -> Result<Event<'a>, YamlError> {
+    fn next_event(&mut self) -> Result<Event<'a>, YamlError> {
         let Some(next) = self.events.next() else { return Ok(Event::StreamEnd) };
         let (event, span) = next.map_err(|fault| error(fault.marker().line(), fault.info()))?;
         self.line = span.start.line();
@@ -250,14 +254,14 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    fn document(&mut self) -> Result<Vec<(String, Value)>, YamlError> {
+    fn read_document(&mut self) -> Result<Vec<(String, Value)>, YamlError> {
         let entries = loop {
-            match self.next()? {
+            match self.next_event()? {
                 Event::StreamEnd => return Ok(Vec::new()),
-                Event::MappingStart(..) => break self.mapping()?,
+                Event::MappingStart(..) => break self.read_mapping()?,
                 event if event.is_node() => {
                     let line = self.line;
-                    if !self.value(event)?.is_null() {
+                    if !self.read_value(event)?.is_null() {
                         return Err(error(line, "each setting needs the form key: value"));
                     }
                     break Vec::new();
@@ -266,21 +270,22 @@ impl<'a> Reader<'a> {
             }
         };
         // Read the end of the document, which may be an error. k3s reads nothing after it.
-        self.next().map(|_| entries)
+        self.next_event()?;
+        Ok(entries)
     }
 
     /// The next value; `None` at the end of a list or mapping.
-    fn item(&mut self) -> Result<Option<Value>, YamlError> {
+    fn read_item(&mut self) -> Result<Option<Value>, YamlError> {
         loop {
-            match self.next()? {
+            match self.next_event()? {
                 Event::SequenceEnd | Event::MappingEnd | Event::StreamEnd => return Ok(None),
-                event if event.is_node() => return self.value(event).map(Some),
+                event if event.is_node() => return self.read_value(event).map(Some),
                 _ => {}
             }
         }
     }
 
-    fn mapping(&mut self) -> Result<Vec<(String, Value)>, YamlError> {
+    fn read_mapping(&mut self) -> Result<Vec<(String, Value)>, YamlError> {
         self.usage.mappings += 1;
         if self.usage.mappings > MAX_MAPPINGS {
             return Err(error(self.line, "the file has more than 100,000 mappings"));
@@ -288,8 +293,8 @@ impl<'a> Reader<'a> {
 
         let mut entries = Vec::new();
         let mut merged = Vec::new();
-        while let Some(key) = self.item()? {
-            let value = self.item()?.unwrap_or_default();
+        while let Some(key) = self.read_item()? {
+            let value = self.read_item()?.unwrap_or_default();
             match key {
                 Value::String(key) if self.dialect == Dialect::Objects && key.contains('\u{a0}') => {
                     return Err(error(self.line, "a key has a non-breaking space"));
@@ -325,23 +330,16 @@ impl<'a> Reader<'a> {
         Ok(all)
     }
 
-    fn value(&mut self, event: Event<'a>) -> Result<Value, YamlError> {
+    /// Reads the value that begins with `event`, and remembers it if it has an anchor.
+    fn read_value(&mut self, event: Event<'a>) -> Result<Value, YamlError> {
         let anchor = event.anchor_id();
         let value = match event {
             Event::Scalar(text, style, _, tag) => scalar(&text, style, tag.as_deref()),
             Event::SequenceStart(..) => {
-                std::iter::from_fn(|| self.item().transpose()).collect::<Result<Value, _>>()?
+                std::iter::from_fn(|| self.read_item().transpose()).collect::<Result<Value, _>>()?
             }
-            Event::MappingStart(..) => Value::Object(self.mapping()?.into_iter().collect()),
-            other => {
-                let value = other.alias_id().and_then(|id| self.anchors.get(&id));
-                let value = value.ok_or_else(|| error(self.line, "this alias has no value"))?.clone();
-                if self.dialect == Dialect::Flags {
-                    self.usage.repeated += value.to_string().len();
-                }
-                self.count_copy(estimate_memory(&value))?;
-                value
-            }
+            Event::MappingStart(..) => Value::Object(self.read_mapping()?.into_iter().collect()),
+            alias => self.copy_anchored_value(alias.alias_id())?,
         };
         if let Some(id) = anchor {
             self.count_copy(estimate_memory(&value))?;
@@ -349,12 +347,26 @@ impl<'a> Reader<'a> {
         }
         Ok(value)
     }
+
+    fn copy_anchored_value(&mut self, anchor: Option<usize>) -> Result<Value, YamlError> {
+        let Some(value) = anchor.and_then(|id| self.anchors.get(&id)).cloned() else {
+            return Err(error(self.line, "this alias has no value"));
+        };
+        if self.dialect == Dialect::Flags {
+            self.usage.repeated += value.to_string().len();
+        }
+        self.count_copy(estimate_memory(&value))?;
+        Ok(value)
+    }
 }
 
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Value {
-    let is_typed = |tag: &Tag| matches!(tag.core_suffix(), Some("bool" | "int" | "float" | "null"));
     // Quoted text stays text, unless a tag such as `!!int` gives it another type.
-    if !tag.map_or(style == ScalarStyle::Plain, is_typed) {
+    let is_text = match tag {
+        Some(tag) => !matches!(tag.core_suffix(), Some("bool" | "int" | "float" | "null")),
+        None => style != ScalarStyle::Plain,
+    };
+    if is_text {
         return text.into();
     }
     match text {
@@ -371,21 +383,30 @@ fn number(text: &str) -> Option<Value> {
         return None;
     }
     let plain = text.replace('_', "").to_ascii_lowercase();
-    let (sign, digits) = plain.split_at(usize::from(plain.starts_with(['+', '-'])));
-    let prefixed = |(prefix, radix)| Some((digits.strip_prefix(prefix)?, radix));
-    let (magnitude, radix) =
-        [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8)].into_iter().find_map(prefixed).unwrap_or((digits, 10));
-    let has_misplaced_sign = magnitude.starts_with(['+', '-']);
-    if !has_misplaced_sign {
-        let integer = format!("{sign}{magnitude}");
-        let signed = i64::from_str_radix(&integer, radix).map(Value::from);
-        if let Ok(value) = signed.or_else(|_| u64::from_str_radix(&integer, radix).map(Value::from)) {
-            return Some(value);
-        }
+    if let Some(integer) = parse_integer(&plain) {
+        return Some(integer);
     }
-    let fraction = plain.parse::<f64>().ok().filter(|fraction| fraction.is_finite())?;
+
+    let float = plain.parse::<f64>().ok().filter(|float| float.is_finite())?;
     // Go prints 1.0 as 1.
-    Some(fraction.to_string().parse::<i64>().map_or_else(|_| fraction.into(), Value::from))
+    Some(float.to_string().parse::<i64>().map_or_else(|_| float.into(), Value::from))
+}
+
+fn parse_integer(text: &str) -> Option<Value> {
+    const RADIX_PREFIXES: [(&str, u32); 4] = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8)];
+    let (sign, unsigned) = if text.starts_with(['+', '-']) { text.split_at(1) } else { ("", text) };
+    let (digits, radix) = match RADIX_PREFIXES.iter().find(|(prefix, _)| unsigned.starts_with(*prefix)) {
+        Some((prefix, radix)) => (&unsigned[prefix.len()..], *radix),
+        None => (unsigned, 10),
+    };
+    // `from_str_radix` would accept a sign after the prefix, as in `0-1`.
+    if digits.starts_with(['+', '-']) {
+        return None;
+    }
+
+    let integer = format!("{sign}{digits}");
+    let signed = i64::from_str_radix(&integer, radix).map(Value::from);
+    signed.or_else(|_| u64::from_str_radix(&integer, radix).map(Value::from)).ok()
 }
 
 #[cfg(test)]

@@ -22,8 +22,10 @@ impl Key {
 
     /// The default, in Markdown. A key's `unset` text, which describes the default in words, takes precedence.
     fn describe_default(self) -> String {
+        if !self.unset().is_empty() {
+            return self.unset().to_owned();
+        }
         match self.default() {
-            _ if !self.unset().is_empty() => self.unset().to_owned(),
             None => "none".to_owned(),
             Some(Value::List(items)) => {
                 let items: Vec<String> = items.iter().map(|item| format!("\"{item}\"")).collect();
@@ -50,13 +52,8 @@ pub fn describe_all_keys() -> String {
     let mut text =
         String::from("Example:\n  muster config show\n\nEvery setting of muster.toml, with its default:\n");
     for key in Key::ALL {
-        let _ = write!(
-            text,
-            "\n  {} ({})\n      {}\n",
-            key.name(),
-            plain(&key.describe_default()),
-            key.plain_description()
-        );
+        let default = plain(&key.describe_default());
+        let _ = write!(text, "\n  {} ({default})\n      {}\n", key.name(), key.plain_description());
     }
     text
 }

@@ -13,6 +13,7 @@ use muster_core::types::url_host;
 use serde_json::Value;
 
 use crate::check::names;
+use crate::items;
 
 /// A k3s key that Muster's settings lack, or have with another value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,72 +39,83 @@ pub fn is_permanent(key: &str) -> bool {
 pub fn list_conflicting_keys(keys: &BTreeMap<String, Value>, settings: &K3sSettings) -> Vec<ConflictingKey> {
     let mut found = Vec::new();
     for (key, value) in keys {
+        let flag = plain_key(key);
+        let Some(setting) = cluster_wide_setting(flag) else { continue };
         let given = texts(value);
-        let Some(setting) = cluster_wide_setting(plain_key(key)) else { continue };
-        if given.is_empty() {
+        // k3s has dropped the flag `no-deploy`, and ignores it.
+        if given.is_empty() || flag == "no-deploy" {
             continue;
         }
-        let line = match setting {
-            "k3s.cluster-cidr" => correct_if_different(setting, networks(&given), &settings.cluster_cidr),
-            "k3s.service-cidr" => correct_if_different(setting, networks(&given), &settings.service_cidr),
-            "k3s.cluster-dns" => {
-                let services = keys.get("service-cidr").map(|value| networks(&texts(value)));
-                let default_address = || default_dns(services.as_ref().unwrap_or(&settings.service_cidr));
-                correct_if_different(
-                    setting,
-                    given.join(","),
-                    &settings.cluster_dns.clone().unwrap_or_else(default_address),
-                )
-            }
-            "k3s.data-dir" => {
-                let same = given.last().is_some_and(|given| Path::new(given) == settings.data_dir);
-                (!same).then(|| assign("data-dir", given.last().map_or("", String::as_str)))
-            }
-            // k3s has dropped this flag, and ignores it.
-            _ if plain_key(key) == "no-deploy" => None,
-            "k3s.disable" => extend_disabled(&given, &settings.disable),
-            // All remaining keys are plain flags, except those of the datastore, which the arms below handle.
-            _ if setting != "k3s.datastore" => {
-                let shared = settings.shared_flags().into_iter().find(|(flag, _)| *flag == plain_key(key));
-                shared.and_then(|(_, configured)| correct_if_different(setting, given.join(","), configured))
-            }
-            // Only the endpoint is compared. The other `datastore-*` keys become part of its line.
-            _ if plain_key(key) != "datastore-endpoint" => None,
-            // `etcd` is k3s's name for its embedded datastore, so it matches settings without a database.
-            _ if given == ["etcd"] && settings.datastore.is_none() => None,
-            _ => match EndpointParts::of(&given.join(","), keys) {
-                Err(reason) => {
-                    found.push(ConflictingKey { key: key.clone(), line: Err(reason) });
-                    None
-                }
-                Ok(endpoint) => {
-                    let is_same = settings
-                        .datastore
-                        .as_ref()
-                        .is_some_and(|configured| endpoint.is_same_database(configured));
-                    (!is_same).then(|| endpoint.toml_line())
-                }
-            },
+
+        let correction = match setting {
+            "k3s.datastore" if flag == "datastore-endpoint" => correct_datastore(&given, keys, settings),
+            // The other `datastore-*` keys are not compared. They become part of the endpoint's line.
+            "k3s.datastore" => continue,
+            _ => Ok(correct_setting(setting.trim_start_matches("k3s."), &given, keys, settings)),
         };
-        found.extend(line.map(|line| ConflictingKey { key: key.clone(), line: Ok(line) }));
+        if let Some(line) = correction.transpose() {
+            found.push(ConflictingKey { key: key.clone(), line });
+        }
     }
     found
 }
 
+/// The TOML line that gives the setting `k3s.<name>` the value from k3s's file. `None` if it has that value already.
+fn correct_setting(
+    name: &str,
+    given: &[String],
+    keys: &BTreeMap<String, Value>,
+    settings: &K3sSettings,
+) -> Option<String> {
+    match name {
+        "cluster-cidr" => assign_if_different(name, &networks(given), &settings.cluster_cidr),
+        "service-cidr" => assign_if_different(name, &networks(given), &settings.service_cidr),
+        "cluster-dns" => {
+            let services = keys.get("service-cidr").map(|value| networks(&texts(value)));
+            let default_address = || default_dns(services.as_ref().unwrap_or(&settings.service_cidr));
+            let configured = settings.cluster_dns.clone().unwrap_or_else(default_address);
+            assign_if_different(name, &given.join(","), &configured)
+        }
+        "data-dir" => {
+            let directory = given.last()?;
+            (Path::new(directory) != settings.data_dir).then(|| assign(name, directory))
+        }
+        "disable" => extend_disabled(given, &settings.disable),
+        _ => {
+            let (_, configured) = settings.shared_flags().into_iter().find(|(flag, _)| *flag == name)?;
+            assign_if_different(name, &given.join(","), configured)
+        }
+    }
+}
+
+/// The same for `datastore-endpoint`. The error says that Muster does not support such a datastore.
+fn correct_datastore(
+    given: &[String],
+    keys: &BTreeMap<String, Value>,
+    settings: &K3sSettings,
+) -> Result<Option<String>, &'static str> {
+    let url = given.join(",");
+    // `etcd` is k3s's name for its embedded datastore, so it matches settings without a database.
+    if url == "etcd" && settings.datastore.is_none() {
+        return Ok(None);
+    }
+    let endpoint = EndpointParts::of(&url, keys)?;
+    match &settings.datastore {
+        Some(configured) if endpoint.is_same_database(configured) => Ok(None),
+        _ => Ok(Some(endpoint.toml_line())),
+    }
+}
+
 /// The texts in a value: k3s takes a list, or one text with commas.
 pub fn texts(value: &Value) -> Vec<String> {
-    let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-    let text = |item: &Value| match item {
+    let to_text = |item: &Value| match item {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
         other => other.to_string(),
     };
-    let all: Vec<String> = items.iter().map(text).collect();
-    all.iter()
-        .flat_map(|text| text.split(','))
-        .map(|text| text.trim().to_owned())
-        .filter(|t| !t.is_empty())
-        .collect()
+    let all: Vec<String> = items(value).map(to_text).collect();
+    let parts = all.iter().flat_map(|text| text.split(',')).map(str::trim);
+    parts.filter(|part| !part.is_empty()).map(str::to_owned).collect()
 }
 
 /// The networks in Muster's spelling. k3s accepts any address inside a network as that network.
@@ -123,18 +135,16 @@ fn default_dns(services: &str) -> String {
     all.map(|address| address.to_string()).collect::<Vec<_>>().join(",")
 }
 
-fn correct_if_different(setting: &str, given: String, configured: &str) -> Option<String> {
-    (given != configured).then(|| assign(setting.trim_start_matches("k3s."), &given))
+fn assign_if_different(key: &str, given: &str, configured: &str) -> Option<String> {
+    (given != configured).then(|| assign(key, given))
 }
 
 /// The combined list of disabled components, if k3s's file disables more than the settings.
 fn extend_disabled(given: &[String], configured: &[String]) -> Option<String> {
     let also_disabled =
         given.iter().filter(|name| names::component(name).is_ok() && !configured.contains(name));
-    let all: Vec<&String> = configured.iter().chain(also_disabled).collect();
-    (all.len() > configured.len()).then(|| {
-        format!("disable = [{}]", all.into_iter().map(|name| quoted(name)).collect::<Vec<_>>().join(", "))
-    })
+    let all: Vec<String> = configured.iter().chain(also_disabled).map(|name| quoted(name)).collect();
+    (all.len() > configured.len()).then(|| format!("disable = [{}]", all.join(", ")))
 }
 
 fn assign(key: &str, text: &str) -> String {
@@ -145,6 +155,10 @@ fn assign(key: &str, text: &str) -> String {
 fn quoted(text: &str) -> String {
     Value::from(text).to_string()
 }
+
+/// The files for a database's TLS: each as its setting in `k3s.datastore`, and as k3s's flag.
+const TLS_FILES: [(&str, &str); 3] =
+    [("ca-file", "datastore-cafile"), ("cert-file", "datastore-certfile"), ("key-file", "datastore-keyfile")];
 
 /// The parts of a k3s `datastore-endpoint` URL, without its password.
 struct EndpointParts {
@@ -173,17 +187,15 @@ impl EndpointParts {
         let (authority, database) = location.split_once('/').unwrap_or((location, ""));
         // MySQL's form is `tcp(host:port)`.
         let authority = authority.trim_start_matches("tcp(").trim_end_matches(')');
-        let file = |key: &str| keys.get(key).and_then(|value| texts(value).pop());
-        let files: Vec<(&str, String)> = [
-            ("ca-file", "datastore-cafile"),
-            ("cert-file", "datastore-certfile"),
-            ("key-file", "datastore-keyfile"),
-        ]
-        .into_iter()
-        .filter_map(|(name, key)| Some((name, file(key)?)))
-        .collect();
         // The last colon of a bare IPv6 address does not begin a port.
         let port = authority.rsplit_once(':').filter(|(host, _)| !host.contains(':') || host.ends_with(']'));
+
+        let mut files = Vec::new();
+        for (setting, flag) in TLS_FILES {
+            if let Some(path) = keys.get(flag).and_then(|value| texts(value).pop()) {
+                files.push((setting, path));
+            }
+        }
         let or_default_name = |text: &str| if text.is_empty() { "k3s".to_owned() } else { text.to_owned() };
         let encrypted = match kind {
             DatabaseKind::Postgres => !query.split('&').any(|part| part == "sslmode=disable"),
@@ -214,7 +226,9 @@ impl EndpointParts {
         parts.push(assign("database", &self.database));
         parts.push(assign("user", &self.user));
         parts.push(assign("password-file", "/etc/muster/datastore-password"));
-        parts.extend((!self.encrypted).then(|| assign("tls", "off")));
+        if !self.encrypted {
+            parts.push(assign("tls", "off"));
+        }
         parts.extend(self.files.iter().map(|(name, path)| assign(name, path)));
         format!("datastore = {{ {} }}", parts.join(", "))
     }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use muster_sys::edge::os::MetadataExt;
 
-/// The metadata of one path. Times are wall-clock seconds and nanoseconds, compared only for equality.
+/// The metadata of one path. It is compared only for equality.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Stamp {
     Absent,
@@ -16,9 +16,17 @@ enum Stamp {
         device: u64,
         mode: u32,
         owner: (u32, u32),
-        /// The size, then `mtime` and `ctime`. `None` for a directory or a device.
-        size_and_times: Option<(u64, [i64; 4])>,
+        /// `None` for a directory or a device (`/dev/null`), whose times change although the configuration does not.
+        content: Option<ContentStamp>,
     },
+}
+
+/// Each time is in seconds and nanoseconds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct ContentStamp {
+    size: u64,
+    mtime: (i64, i64),
+    ctime: (i64, i64),
 }
 
 /// The state of the configuration's sources at one moment: paths, times, sizes, modes. If two differ, loading
@@ -87,23 +95,21 @@ pub fn is_drop_in(path: &Path) -> bool {
 
 #[expect(clippy::disallowed_methods, reason = "a stamp keeps the error")]
 fn add_stamp(path: &Path, stamps: &mut Stamps) {
-    // Record both the link and its target, because either may be replaced.
     let stamp = |metadata: std::io::Result<std::fs::Metadata>| match metadata {
         Ok(metadata) => Stamp::Present {
             inode: metadata.ino(),
             device: metadata.dev(),
             mode: metadata.mode(),
             owner: (metadata.uid(), metadata.gid()),
-            // Times of a directory or a device (`/dev/null`) change without its content.
-            size_and_times: (metadata.is_file() || metadata.is_symlink()).then(|| {
-                (
-                    metadata.size(),
-                    [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()],
-                )
+            content: (metadata.is_file() || metadata.is_symlink()).then(|| ContentStamp {
+                size: metadata.size(),
+                mtime: (metadata.mtime(), metadata.mtime_nsec()),
+                ctime: (metadata.ctime(), metadata.ctime_nsec()),
             }),
         },
         Err(error) => stamp_of_error(&error),
     };
+    // Record both the link and its target, because either may be replaced.
     let link = std::fs::symlink_metadata(path);
     if link.as_ref().is_ok_and(std::fs::Metadata::is_symlink) {
         stamps.insert((path.to_owned(), Link::Followed), stamp(std::fs::metadata(path)));

@@ -31,14 +31,13 @@ pub fn parse(path: &Path, text: &str) -> Result<Fragment, ConfigError> {
     let reader = Reader { path, text };
     let document = DeTable::parse(text).map_err(|error| {
         let start = error.span().map_or(text.len(), |span| span.start);
-        ConfigError::Syntax {
-            place: reader.place(start),
-            message: syntax::explain(text, start, error.message()),
-        }
+        let message = syntax::explain(text, start, error.message());
+        ConfigError::Syntax { place: reader.place(start), message }
     })?;
     let mut fragment = Fragment::new();
     let mut problems = Vec::new();
-    reader.read_section("", document.get_ref(), &mut fragment, &mut problems);
+    let top_level = "";
+    reader.read_section(top_level, document.get_ref(), &mut fragment, &mut problems);
     match problems.into_iter().min_by_key(|(start, _)| *start) {
         Some((_, problem)) => Err(problem),
         None => Ok(fragment),
@@ -106,44 +105,40 @@ impl Reader<'_> {
                 "" => name.get_ref().to_string(),
                 section => format!("{section}.{}", name.get_ref()),
             };
-            if Key::is_section(&full_name) {
-                match value.get_ref() {
-                    DeValue::Table(inner) => self.read_section(&full_name, inner, into, problems),
-                    other => problems.push((
-                        start,
-                        self.wrong_kind(start, full_name, "a section".into(), describe_type(other)),
-                    )),
-                }
-            } else if let Some(key) = Key::named(&full_name) {
-                match value_of_kind(key.kind(), value.get_ref()) {
-                    Ok(Value::Table(pools)) if key == Key::Pools => {
-                        into.insert(key, (Value::Table(flatten_pools(pools)), self.line(start)));
-                    }
-                    Ok(value) => {
-                        into.insert(key, (value, self.line(start)));
-                    }
-                    Err(found) => {
-                        let wanted = format!("{}, such as {}", key.kind().describe(), syntax::example(key));
-                        problems.push((start, self.wrong_kind(start, full_name, wanted, found.to_string())));
-                    }
-                }
-            } else if let Some(hint) = inline_secret(&full_name) {
-                problems.push((
-                    start,
-                    ConfigError::InlineSecret { place: self.place(start), key: full_name, hint },
-                ));
-            } else {
-                let hint = unknown_hint(&full_name);
-                problems.push((
-                    start,
-                    ConfigError::UnknownKey { place: self.place(start), key: full_name, hint },
-                ));
+            if Key::is_section(&full_name)
+                && let DeValue::Table(inner) = value.get_ref()
+            {
+                self.read_section(&full_name, inner, into, problems);
+                continue;
+            }
+            match read_setting(full_name, value.get_ref(), self.place(start)) {
+                Ok((key, value)) => _ = into.insert(key, (value, self.line(start))),
+                Err(problem) => problems.push((start, problem)),
             }
         }
     }
+}
 
-    fn wrong_kind(&self, start: usize, key: String, wanted: String, found: String) -> ConfigError {
-        ConfigError::Kind { place: self.place(start), key, wanted, found }
+/// Looks up the key with this full name, and converts its value.
+fn read_setting(name: String, value: &DeValue<'_>, place: SetBy) -> Result<(Key, Value), ConfigError> {
+    if Key::is_section(&name) {
+        let wanted = "a section".to_owned();
+        return Err(ConfigError::Kind { place, key: name, wanted, found: describe_type(value) });
+    }
+    let Some(key) = Key::named(&name) else {
+        return Err(match inline_secret(&name) {
+            Some(hint) => ConfigError::InlineSecret { place, key: name, hint },
+            None => ConfigError::UnknownKey { place, hint: unknown_hint(&name), key: name },
+        });
+    };
+
+    match value_of_kind(key.kind(), value) {
+        Ok(Value::Table(pools)) if key == Key::Pools => Ok((key, Value::Table(flatten_pools(pools)))),
+        Ok(value) => Ok((key, value)),
+        Err(found) => {
+            let wanted = format!("{}, such as {}", key.kind().describe(), syntax::example(key));
+            Err(ConfigError::Kind { place, key: name, wanted, found: found.to_string() })
+        }
     }
 }
 

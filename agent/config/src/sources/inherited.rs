@@ -58,22 +58,32 @@ impl Inherited {
     ) -> Result<Self, ConfigError> {
         let state_dir = places.under_root(merged.state_dir());
         if is_in_cluster(&state_dir) {
-            return FILE.read(&state_dir).into_result().map(Option::unwrap_or_default).map_err(|unread| {
-                stamps.watch(&FILE.path(&state_dir));
-                ConfigError::Unreadable {
-                    path: FILE.path(&state_dir),
-                    source: std::io::Error::other(unread.cause),
-                }
-            });
+            return Self::read_saved(&state_dir, stamps);
         }
+
         let root = places.under_root(Path::new("/"));
         let files = k3s.operators_files(&root);
         stamps.watch(&root.join("etc/rancher/k3s/config.yaml"));
         files.iter().for_each(|file| stamps.watch(&file.path));
-        let unset = KEYS.into_iter().filter(|key| merged.origin(*key) == SetBy::Default);
-        let inherited =
-            unset.filter_map(|key| Some((key.name().to_owned(), last_value(key, &files, &root)?)));
-        Ok(Self(inherited.collect()))
+
+        let mut inherited = BTreeMap::new();
+        for key in KEYS.into_iter().filter(|key| merged.origin(*key) == SetBy::Default) {
+            if let Some(value) = last_value(key, &files, &root) {
+                inherited.insert(key.name().to_owned(), value);
+            }
+        }
+        Ok(Self(inherited))
+    }
+
+    fn read_saved(state_dir: &Path, stamps: &mut SourceStamps) -> Result<Self, ConfigError> {
+        match FILE.read(state_dir).into_result() {
+            Ok(saved) => Ok(saved.unwrap_or_default()),
+            Err(unread) => {
+                let path = FILE.path(state_dir);
+                stamps.watch(&path);
+                Err(ConfigError::Unreadable { path, source: std::io::Error::other(unread.cause) })
+            }
+        }
     }
 
     pub fn apply(&self, merged: &mut Merged) {
@@ -125,11 +135,10 @@ fn last_value(key: Key, files: &[OperatorsFile], root: &Path) -> Option<Inherite
         Key::K3sDisable => values.retain(|name| names::component(name).is_ok()),
         _ => {}
     }
-    (!values.is_empty()).then(|| InheritedValue {
-        values,
-        path: without_root(&file.path, root),
-        line: file.line_of(flag),
-    })
+    if values.is_empty() {
+        return None;
+    }
+    Some(InheritedValue { values, path: without_root(&file.path, root), line: file.line_of(flag) })
 }
 
 fn without_root(path: &Path, root: &Path) -> PathBuf {
@@ -140,10 +149,8 @@ fn without_root(path: &Path, root: &Path) -> PathBuf {
 /// `node-name` is set, or this machine is already a member under another name.
 pub fn node_name(k3s: &dyn K3sFiles, places: &Places, merged: &Merged) -> Option<(String, SetBy)> {
     let root = places.under_root(Path::new("/"));
-    let file = k3s
-        .operators_files(&root)
-        .into_iter()
-        .rfind(|file| !file.is_drop_in && file.keys.contains_key("node-name"))?;
+    let files = k3s.operators_files(&root);
+    let file = files.iter().rfind(|file| !file.is_drop_in && file.keys.contains_key("node-name"))?;
     if merged.get(Key::NodeName).is_some() {
         return None;
     }

@@ -90,7 +90,9 @@ impl CommandLine {
         for word in words(text) {
             if let Some(parameter) = word.strip_prefix(PREFIX) {
                 let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-                line.set(name, value);
+                if let Err(problem) = line.set(name, value) {
+                    line.problems.push(problem);
+                }
             }
         }
         if line.token_url.is_some() {
@@ -100,60 +102,52 @@ impl CommandLine {
         line
     }
 
-    fn set(&mut self, name: &str, value: &str) {
+    fn set(&mut self, name: &str, text: &str) -> Result<(), ConfigError> {
         // Accept underscores and hyphens alike, as the kernel does for its own parameters.
         let name = name.replace('_', "-");
-        let origin = || SetBy::Kernel(format!("{PREFIX}{name}"));
-        let parameter = || format!("{PREFIX}{name}");
-        let url_field = match name.as_str() {
-            CONFIG_URL => Some(&mut self.config_url),
-            TOKEN_URL => Some(&mut self.token_url),
-            _ => None,
+        let parameter = format!("{PREFIX}{name}");
+        let place = SetBy::Kernel(parameter.clone());
+        let parse_url = || {
+            BootUrl::parse(text).map_err(|reason| ConfigError::Refused {
+                key: parameter.clone(),
+                value: names::masked_url(text),
+                place: place.clone(),
+                reason: reason.to_string(),
+            })
         };
-        if let Some(field) = url_field {
-            match BootUrl::parse(value) {
-                Ok(url) => *field = Some(url),
-                Err(reason) => self.problems.push(ConfigError::Refused {
-                    key: parameter(),
-                    value: names::masked_url(value),
-                    place: origin(),
-                    reason: reason.to_string(),
-                }),
-            }
-            return;
+
+        if name == CONFIG_URL {
+            self.config_url = Some(parse_url()?);
+        } else if name == TOKEN_URL {
+            self.token_url = Some(parse_url()?);
+        } else if let Some(hint) = inline_secret(&name) {
+            return Err(ConfigError::InlineSecret { place, key: parameter, hint });
+        } else if let Some(key) = Key::named(&name) {
+            let value = parse_value(key.kind(), text, &parameter)?;
+            self.values.push((key, value, place));
+        } else {
+            return Err(ConfigError::UnknownKey { place, key: parameter, hint: unknown_hint(&name) });
         }
-        if let Some(hint) = inline_secret(&name) {
-            return self.problems.push(ConfigError::InlineSecret { place: origin(), key: parameter(), hint });
+        Ok(())
+    }
+}
+
+fn parse_value(kind: ValueKind, text: &str, parameter: &str) -> Result<Value, ConfigError> {
+    let wrong_kind = |wanted: &str, found: &str| ConfigError::Kind {
+        place: SetBy::Kernel(parameter.to_owned()),
+        key: parameter.to_owned(),
+        wanted: wanted.to_owned(),
+        found: found.to_owned(),
+    };
+    match kind {
+        ValueKind::Text if text.is_empty() => Err(wrong_kind("text", "nothing")),
+        ValueKind::Text => Ok(Value::Text(text.to_owned())),
+        ValueKind::Whole => {
+            text.parse().map(Value::Whole).map_err(|_| wrong_kind(kind.describe(), "other characters"))
         }
-        let Some(key) = Key::named(&name) else {
-            return self.problems.push(ConfigError::UnknownKey {
-                place: origin(),
-                key: parameter(),
-                hint: unknown_hint(&name),
-            });
-        };
-        let wrong_kind = |found: &str| ConfigError::Kind {
-            place: origin(),
-            key: parameter(),
-            wanted: match key.kind() {
-                ValueKind::Table => "a section in a file".to_owned(),
-                ValueKind::Text => "text".to_owned(),
-                kind => kind.describe().to_owned(),
-            },
-            found: found.to_owned(),
-        };
-        let value = match key.kind() {
-            ValueKind::Text if value.is_empty() => Err(wrong_kind("nothing")),
-            ValueKind::Text => Ok(Value::Text(value.to_owned())),
-            ValueKind::Whole => value.parse().map(Value::Whole).map_err(|_| wrong_kind("other characters")),
-            ValueKind::List => Ok(Value::parse_list(value)),
-            ValueKind::WholeOrList => Ok(Value::parse_number_or_list(value)),
-            ValueKind::Table => Err(wrong_kind("a parameter of the kernel")),
-        };
-        match value {
-            Ok(value) => self.values.push((key, value, origin())),
-            Err(problem) => self.problems.push(problem),
-        }
+        ValueKind::List => Ok(Value::parse_list(text)),
+        ValueKind::WholeOrList => Ok(Value::parse_number_or_list(text)),
+        ValueKind::Table => Err(wrong_kind("a section in a file", "a parameter of the kernel")),
     }
 }
 
@@ -161,7 +155,9 @@ impl CommandLine {
 fn words(text: &str) -> Vec<String> {
     let mut quoted = false;
     let ends_word = |c: char| {
-        quoted ^= c == '"';
+        if c == '"' {
+            quoted = !quoted;
+        }
         c.is_whitespace() && !quoted
     };
     text.split(ends_word).map(|word| word.replace('"', "")).filter(|word| !word.is_empty()).collect()

@@ -51,7 +51,7 @@ pub struct Env {
     pub kubeconfig: Option<PathBuf>,
     /// A revision to use in place of the saved one.
     revision: Option<Revision>,
-    /// Settings imported from k3s's own files, to use in place of the saved import.
+    /// Values imported from the servers' files, to use in place of the saved ones.
     imported: Option<Imported>,
     is_without_cluster: bool,
 }
@@ -175,7 +175,7 @@ enum Place {
 #[derive(Default)]
 pub(super) struct SourceValues {
     /// The values of the files, the kernel's command line, the environment and the flags.
-    pub(super) merged: Merged,
+    pub(super) local: Merged,
     /// The first problem of each file and of the environment.
     pub(super) problems: Vec<ConfigError>,
     /// Probable mistakes that do not show in the values.
@@ -290,14 +290,15 @@ impl Places {
                         path: directory.clone(),
                         source: io::Error::other(unread.cause),
                     }),
-                    Known::Yes(names) => files.extend(
-                        names
-                            .into_iter()
-                            .rev()
-                            .filter(|name| name != RETIRED_DROP_IN)
-                            .filter(|name| is_drop_in(Path::new(name)) && taken_names.insert(name.clone()))
-                            .map(|name| directory.join(name)),
-                    ),
+                    Known::Yes(names) => {
+                        for name in names.into_iter().rev() {
+                            let is_read = is_drop_in(Path::new(&name)) && name != RETIRED_DROP_IN;
+                            if is_read && !taken_names.contains(&name) {
+                                files.push(directory.join(&name));
+                                taken_names.insert(name);
+                            }
+                        }
+                    }
                 },
             }
         }
@@ -329,11 +330,9 @@ impl Places {
                     continue;
                 };
                 let path = directory.join(name);
-                stamps.watch(&self.under_root(&path));
-                let text = text::read(&self.under_root(&path), text::MAX_TEXT_BYTES)
-                    .ok()
-                    .flatten()
-                    .unwrap_or_default();
+                let rooted_path = self.under_root(&path);
+                stamps.watch(&rooted_path);
+                let Ok(Some(text)) = text::read(&rooted_path, text::MAX_TEXT_BYTES) else { continue };
                 // A note for people, or another program's file, sets nothing.
                 if fragment::parse(&path, &text).is_ok_and(|fragment| !fragment.is_empty()) {
                     found.push(ConfigError::Misnamed { to: directory.join(fixed), path });
@@ -370,57 +369,57 @@ impl Places {
     /// Merges everything that is set over the defaults, and collects the problems.
     pub(super) fn merge(&self, env: &Env, flags: &Flags, stamps: &mut SourceStamps) -> SourceValues {
         let mut values = SourceValues { doubts: self.check_directories(stamps), ..SourceValues::default() };
-        let SourceValues { merged, problems, doubts, .. } = &mut values;
-        doubts.extend(self.find_misnamed_files(stamps));
-        for path in self.files(problems) {
-            let rooted_path = self.under_root(&path);
-            let mut opened = None;
-            // A link to /dev/null reads as an empty file. As in systemd, it masks an earlier file of the same
-            // name.
-            let read = text::read_if(&rooted_path, text::MAX_TEXT_BYTES, |metadata| {
-                opened = Some(metadata.clone());
-                true // Read the file whatever its permissions are.
-            });
-            if let Some(metadata) = opened
-                && metadata.is_file()
-                && let Some(insecure) = self.trusted.check(&metadata)
+        values.doubts.extend(self.find_misnamed_files(stamps));
+        for path in self.files(&mut values.problems) {
+            self.apply_file(path, &mut values);
+        }
+        match self.command_line() {
+            Ok(line) => {
+                values.problems.extend(line.problems);
+                for (key, value, origin) in line.values {
+                    values.local.set(key, value, origin);
+                }
+            }
+            Err(problem) => values.problems.push(problem),
+        }
+        apply_environment(&mut values, env);
+        for (key, value) in flags.values() {
+            values.local.set(key, value, SetBy::Flag(key.flag()));
+            values.empty_list_variables.retain(|(emptied, _)| *emptied != key);
+        }
+        revision::read(self, env, &mut values, stamps);
+        values
+    }
+
+    /// Merges one file into `values`. A link to /dev/null reads as an empty file, so it masks an earlier file.
+    fn apply_file(&self, path: PathBuf, values: &mut SourceValues) {
+        let SourceValues { local, problems, doubts, .. } = values;
+        let rooted_path = self.under_root(&path);
+        let read = text::read_if(&rooted_path, text::MAX_TEXT_BYTES, |metadata| {
+            if metadata.is_file()
+                && let Some(insecure) = self.trusted.check(metadata)
             {
                 let what = format!("the configuration {}", path.display());
                 let mode = metadata.mode();
                 let path = path.clone();
                 doubts.push(ConfigError::InsecurePermissions { what, path, mode, wanted: 0o644, insecure });
             }
-            match read {
-                Ok(None) => {
-                    if let Some(target) = muster_sys::edge::fs::known_link(&rooted_path)
-                        .assume_absent("without a link, the file is simply missing")
-                    {
-                        doubts.push(ConfigError::DeadLink { path, target });
-                    }
-                }
-                Ok(Some(text)) => match fragment::parse(&path, &text) {
-                    Ok(fragment) => merged.apply_file(&path, fragment),
-                    Err(problem) => problems.push(problem),
-                },
-                Err(source) => problems.push(ConfigError::Unreadable { path, source }),
-            }
-        }
-        match self.command_line() {
-            Ok(line) => {
-                problems.extend(line.problems);
-                for (key, value, origin) in line.values {
-                    merged.set(key, value, origin);
+            true // Read the file whatever its permissions are.
+        });
+
+        match read {
+            Ok(Some(text)) => match fragment::parse(&path, &text) {
+                Ok(fragment) => local.apply_file(&path, fragment),
+                Err(problem) => problems.push(problem),
+            },
+            Ok(None) => {
+                let link = fs::known_link(&rooted_path);
+                if let Some(target) = link.assume_absent("without a link, the file is simply missing") {
+                    doubts.push(ConfigError::DeadLink { path, target });
                 }
             }
-            Err(problem) => problems.push(problem),
+            Err(source) => problems.push(ConfigError::Unreadable { path, source }),
         }
-        apply_environment(&mut values, env);
-        for (key, value) in flags.values() {
-            values.merged.set(key, value, SetBy::Flag(key.flag()));
-            values.empty_list_variables.retain(|(emptied, _)| *emptied != key);
-        }
-        revision::read(self, env, &mut values, stamps);
-        values
     }
 }
 
@@ -447,7 +446,7 @@ pub fn to_fetch(root: &Path) -> Vec<ToFetch> {
 
 /// Applies the `MUSTER_*` environment variables over the values from the files.
 fn apply_environment(values: &mut SourceValues, env: &Env) {
-    let SourceValues { merged, problems, notes, empty_list_variables: emptied, .. } = values;
+    let SourceValues { local, problems, notes, empty_list_variables, .. } = values;
     let wrong_kind = |name: &str, wanted: &str, found: &str| ConfigError::Kind {
         place: SetBy::Environment(name.to_owned()),
         key: name.to_owned(),
@@ -472,18 +471,18 @@ fn apply_environment(values: &mut SourceValues, env: &Env) {
             notes.push(format!("the environment variable {name} is empty, and counts as not set"));
             continue;
         }
-        if is_empty && merged.origin(key) != SetBy::Default {
-            emptied.push((key, name.clone()));
+        if is_empty && local.origin(key) != SetBy::Default {
+            empty_list_variables.push((key, name.clone()));
             continue;
         }
         match key.kind() {
-            ValueKind::Text => merged.set(key, Value::Text(text.clone()), place),
+            ValueKind::Text => local.set(key, Value::Text(text.clone()), place),
             ValueKind::Whole => match text.trim().parse() {
-                Ok(number) => merged.set(key, Value::Whole(number), place),
+                Ok(number) => local.set(key, Value::Whole(number), place),
                 Err(_) => problems.push(wrong_kind(name, key.kind().describe(), "other characters")),
             },
-            ValueKind::List => merged.set(key, Value::parse_list(text), place),
-            ValueKind::WholeOrList => merged.set(key, Value::parse_number_or_list(text), place),
+            ValueKind::List => local.set(key, Value::parse_list(text), place),
+            ValueKind::WholeOrList => local.set(key, Value::parse_number_or_list(text), place),
             ValueKind::Table => {
                 problems.push(wrong_kind(name, "a section in a file", "an environment variable"))
             }
@@ -500,12 +499,14 @@ fn unknown_variable(name: &str, place: SetBy) -> ConfigError {
     if let Some(hint) = inline_secret(&dotted) {
         return ConfigError::InlineSecret { place, key: name.to_owned(), hint };
     }
-    let near = Key::nearest(&plain).and_then(Key::named).map(Key::variable);
-    let others = OTHER_VARIABLES.map(str::to_owned).into_iter();
-    let hint = others
-        .chain(near)
-        .min_by_key(|candidate| strsim::damerau_levenshtein(candidate, name))
-        .filter(|candidate| strsim::damerau_levenshtein(candidate, name) <= 4)
-        .map_or_else(|| unknown_hint(&dotted), |candidate| format!("did you mean `{candidate}`?"));
+
+    const MAX_EDITS: usize = 4;
+    let edits = |candidate: &String| strsim::damerau_levenshtein(candidate, name);
+    let nearest_key = Key::nearest(&plain).and_then(Key::named).map(Key::variable);
+    let candidates = OTHER_VARIABLES.map(str::to_owned).into_iter().chain(nearest_key);
+    let hint = match candidates.min_by_key(edits) {
+        Some(nearest) if edits(&nearest) <= MAX_EDITS => format!("did you mean `{nearest}`?"),
+        _ => unknown_hint(&dotted),
+    };
     ConfigError::UnknownKey { place, key: name.to_owned(), hint }
 }

@@ -59,11 +59,15 @@ pub fn is_for_workers<'a>(name: &str, mut all: impl Iterator<Item = &'a str>) ->
     if let Some(flag) = name.strip_prefix("k3s.server-config.") {
         return owner_of_flag(plain_key(flag)) == Some(FlagOwner::AllServers);
     }
-
-    let cloud_has_secret =
-        |cloud| all.any(|other| other.starts_with(cloud) && audience_of(other) == Audience::Servers);
-    let cloud = name.rsplit_once('.').map(|(table, _)| table).filter(|table| table.starts_with("discovery."));
-    audience_of(name) == Audience::Workers && !cloud.is_some_and(cloud_has_secret)
+    if audience_of(name) != Audience::Workers {
+        return false;
+    }
+    match name.rsplit_once('.') {
+        Some((cloud, _)) if cloud.starts_with("discovery.") => {
+            !all.any(|other| other.starts_with(cloud) && audience_of(other) == Audience::Servers)
+        }
+        _ => true,
+    }
 }
 
 /// Who may receive a setting. An unknown key, from a newer version, goes only to servers because it may be a
@@ -80,20 +84,19 @@ pub fn parse_typed_value(name: &str, text: &str) -> anyhow::Result<Json> {
         let table = values_of(Path::new(""), &format!("k3s.server-config.value = {text}")).ok()?;
         table.into_values().next()
     };
-    Ok(match split(name)?.0.kind() {
+    let as_flag_text = || -> Json {
+        let arguments = split_arguments(text);
+        if plain_key(name).ends_with("-arg") && arguments.len() > 1 { arguments.into() } else { text.into() }
+    };
+
+    let (key, _) = split(name)?;
+    Ok(match key.kind() {
         ValueKind::Text => text.into(),
         ValueKind::Whole => {
             text.parse::<u64>().ok().context(format!("{name} must be a whole number"))?.into()
         }
         // A value such as `1.10` stays text, because a float would drop the zero.
-        ValueKind::Table => as_toml().filter(|value| !value.is_f64()).unwrap_or_else(|| {
-            let arguments = split_arguments(text);
-            if plain_key(name).ends_with("-arg") && arguments.len() > 1 {
-                arguments.into()
-            } else {
-                text.into()
-            }
-        }),
+        ValueKind::Table => as_toml().filter(|value| !value.is_f64()).unwrap_or_else(as_flag_text),
         _ => as_toml().filter(Json::is_array).unwrap_or_else(|| Value::parse_list(text).json()),
     })
 }
@@ -184,47 +187,51 @@ pub(crate) fn apply_value(
     Ok(())
 }
 
-/// Why a revision or `override.toml` cannot have this value.
-fn find_flaw(name: &str, value: &Json) -> Option<String> {
+/// Refuses a value that a revision or `override.toml` cannot have. `path` is the file with that value.
+fn check_value(path: &Path, name: &str, value: &Json) -> Result<(), ConfigError> {
     let applied =
         check_key(name).and_then(|()| apply_value(&mut Merged::default(), name, value, SetBy::Override));
-    applied.err().map(|cause| cause.to_string())
+    applied.map_err(|cause| unreadable(path, cause.to_string()))
 }
 
-/// Reads the saved revision and `override.toml` into `values`, and records what is wrong with them.
+/// Reads the saved revision, the imported values and `override.toml` into `values`, and records their problems. A
+/// caller that tries out a proposed revision or import passes it in `env`.
 pub(super) fn read(places: &Places, env: &Env, values: &mut SourceValues, stamps: &mut SourceStamps) {
     if env.is_without_cluster {
         return;
     }
-    let SourceValues { merged, problems, revision, imported, overrides, .. } = values;
-    let unreadable = |path: &Path, cause: String| ConfigError::Unreadable {
-        path: path.to_owned(),
-        source: std::io::Error::other(cause),
-    };
-    let state = places.under_root(merged.state_dir());
+    let state = places.under_root(values.local.state_dir());
     let path = FILE.path(&state);
-    let stored = FILE.read(&state);
-    // The import is the values that the cluster has taken from its servers' files. `env` overrides the stored
-    // import and revision when a caller tries out a proposed change.
-    *imported = env.imported.clone().or_else(|| stored.yes()?.imported.clone());
-    *revision = match (&env.revision, stored) {
+    let saved = FILE.read(&state);
+    values.imported = env.imported.clone().or_else(|| saved.yes()?.imported.clone());
+
+    // A user who cannot even look into the state directory gets the default revision instead of an error.
+    let is_locked_out = || !muster_sys::edge::os::is_root() && fs::known_there(&path).is_unknown();
+    values.revision = match (&env.revision, saved) {
         (Some(proposed), _) => proposed.clone(),
-        (_, Known::Yes(revisions)) => revisions.in_force().clone(),
-        // An unreadable file is an error for root, and for a user who can see whether it exists. A user who cannot
-        // even look into the state directory gets the default revision below.
-        (_, Known::Unknown(unread))
-            if muster_sys::edge::os::is_root() || !fs::known_there(&path).is_unknown() =>
-        {
+        (None, Known::Yes(revisions)) => revisions.in_force().clone(),
+        (None, Known::Unknown(unread)) if !is_locked_out() => {
             stamps.watch(&path);
-            return problems.push(unreadable(&path, format!("{}; {}", unread.cause, FILE.advice)));
+            values.problems.push(unreadable(&path, format!("{}; {}", unread.cause, FILE.advice)));
+            return;
         }
-        _ => Default::default(),
+        (None, Known::Absent | Known::Unknown(_)) => Default::default(),
     };
     // `PRUNE` is a marker among the values, and not a setting.
-    for (name, value) in revision.values.iter().filter(|(name, _)| *name != PRUNE) {
-        problems.extend(find_flaw(name, value).map(|cause| unreadable(&path, cause)));
+    for (name, value) in values.revision.values.iter().filter(|(name, _)| *name != PRUNE) {
+        values.problems.extend(check_value(&path, name, value).err());
     }
 
+    match read_overrides(places, stamps) {
+        Ok(overrides) => values.overrides = overrides,
+        Err(problem) => values.problems.push(problem),
+    }
+    for (name, value) in &values.overrides {
+        values.problems.extend(check_value(Path::new(OVERRIDE), name, value).err());
+    }
+}
+
+fn read_overrides(places: &Places, stamps: &mut SourceStamps) -> Result<BTreeMap<String, Json>, ConfigError> {
     let path = Path::new(OVERRIDE);
     let path_under_root = places.under_root(path);
     stamps.watch(&path_under_root);
@@ -233,15 +240,15 @@ pub(super) fn read(places: &Places, env: &Env, values: &mut SourceValues, stamps
         is_insecure = places.trusted().check(metadata).is_some();
         true // Read the file whatever its permissions are.
     });
-    let parsed = match read {
+    match read {
         Ok(_) if is_insecure => Err(unreadable(path, "other users can change it. Only root may".to_owned())),
         Ok(text) => values_of(path, &text.unwrap_or_default()),
         Err(source) => Err(ConfigError::Unreadable { path: path.to_owned(), source }),
-    };
-    *overrides = parsed.map_err(|problem| problems.push(problem)).unwrap_or_default();
-    for (name, value) in &*overrides {
-        problems.extend(find_flaw(name, value).map(|cause| unreadable(path, cause)));
     }
+}
+
+fn unreadable(path: &Path, cause: String) -> ConfigError {
+    ConfigError::Unreadable { path: path.to_owned(), source: std::io::Error::other(cause) }
 }
 
 #[cfg(test)]

@@ -9,6 +9,9 @@ use crate::check::names::is_flag;
 use crate::keys::{Key, Value, ValueKind};
 use crate::show::masked_text;
 
+const CURLY_QUOTES: [char; 9] =
+    ['\u{201c}', '\u{201d}', '\u{201e}', '\u{201f}', '\u{ab}', '\u{bb}', '\u{2018}', '\u{2019}', '\u{201a}'];
+
 /// Names a character that looks like a space but is not one.
 fn describe_odd_blank(c: char) -> Option<&'static str> {
     match c {
@@ -34,18 +37,13 @@ pub fn explain(text: &str, at: usize, parser_error: &str) -> String {
     if let Some(what) = unquoted.chars().find_map(describe_odd_blank) {
         return format!("this line has {what}. Delete it, and type a normal blank");
     }
-    if unquoted.contains([
-        '\u{201c}', '\u{201d}', '\u{201e}', '\u{201f}', '\u{ab}', '\u{bb}', '\u{2018}', '\u{2019}',
-        '\u{201a}',
-    ]) {
+    if unquoted.contains(CURLY_QUOTES) {
         return "this line has curly quotes. Replace them with \"".to_owned();
     }
+    let assignment = Assignment::of(&text[..line_start], line);
     if parser_error.contains("duplicate key") {
-        let key = Line::of(&text[..line_start], line).and_then(|line| line.key).map(Key::name);
-        return format!(
-            "{} is set twice in this file. Keep one of the lines",
-            key.map_or("this key".into(), |key| format!("`{key}`"))
-        );
+        let label = label_of(assignment.and_then(|assignment| assignment.key));
+        return format!("{label} is set twice in this file. Keep one of the lines");
     }
     if parser_error.contains("escape") {
         return "a backslash in double quotes begins a special character. Write \\\\ for one backslash, or use single quotes".to_owned();
@@ -57,9 +55,13 @@ pub fn explain(text: &str, at: usize, parser_error: &str) -> String {
         return "this line is valid, but something above it is not closed. Look for a missing ] or \""
             .to_owned();
     }
-    Line::of(&text[..line_start], line).and_then(|line| line.explain_mistake()).unwrap_or_else(|| {
+    assignment.and_then(|assignment| assignment.explain_mistake()).unwrap_or_else(|| {
         format!("this is not TOML, or the file is half-written: {}", parser_error.trim().replace('\n', ", "))
     })
+}
+
+fn label_of(key: Option<Key>) -> String {
+    key.map_or("this key".to_owned(), |key| format!("`{}`", key.name()))
 }
 
 /// A line without its comment and quoted text, and the quote that is left open.
@@ -92,7 +94,7 @@ impl StrippedLine {
 }
 
 /// A line that was meant as `key = value`.
-struct Line<'a> {
+struct Assignment<'a> {
     section: &'a str,
     name: &'a str,
     key: Option<Key>,
@@ -100,7 +102,7 @@ struct Line<'a> {
     value: Option<&'a str>,
 }
 
-impl<'a> Line<'a> {
+impl<'a> Assignment<'a> {
     fn of(before: &'a str, line: &'a str) -> Option<Self> {
         let section_name = |line: &'a str| line.trim().strip_prefix('[')?.strip_suffix(']').map(str::trim);
         let section = before.lines().rev().find_map(section_name).unwrap_or_default();
@@ -123,58 +125,48 @@ impl<'a> Line<'a> {
 
     /// Describes the probable mistake in this line, and how to correct it.
     fn explain_mistake(&self) -> Option<String> {
+        let label = label_of(self.key);
+        let example_line = self.suggest(&self.key.map_or_else(|| "\"VALUE\"".to_owned(), example));
         let Some(value) = self.value else {
             if self.name.starts_with('[') {
                 return Some("the name of a section must be in brackets: [k3s]".to_owned());
             }
-            let example = self.key.map_or_else(|| "\"VALUE\"".to_owned(), example);
-            return Some(format!("a key and its value have = between them: {}", self.suggest(&example)));
+            return Some(format!("a key and its value have = between them: {example_line}"));
         };
-        let key_label = || self.key.map_or("this key".to_owned(), |key| format!("`{}`", key.name()));
         if value.is_empty() {
-            let example = self.key.map_or_else(|| "\"VALUE\"".to_owned(), example);
-            return Some(format!(
-                "{} has no value. Write one, such as {}",
-                key_label(),
-                self.suggest(&example)
-            ));
+            return Some(format!("{label} has no value. Write one, such as {example_line}"));
         }
+
         let Some(key) = self.key else { return self.explain_foreign_value(value) };
-        let may_show = |value: &str| !key.names_secret_file() && !value.contains(['"', '\'', '\\']);
-        let quoted = |item: &str| format!("\"{}\"", masked_text(key, item.trim()));
-        match key.kind() {
-            ValueKind::Whole => {
-                Some(format!("{} must be a number, such as {}", key_label(), self.suggest(&example(key))))
+        Some(match key.kind() {
+            ValueKind::Whole => format!("{label} must be a number, such as {example_line}"),
+            ValueKind::Text => {
+                let text = quote_if_safe(key, value).unwrap_or_else(|| "\"VALUE\"".to_owned());
+                format!("text needs quotes: {}", self.suggest(&text))
             }
-            ValueKind::Text if may_show(value) => {
-                Some(format!("text needs quotes: {}", self.suggest(&quoted(value))))
+            ValueKind::List | ValueKind::WholeOrList => self.explain_list(key, value),
+            ValueKind::Table => format!("{label} is a section of its own: [{}]", key.name()),
+        })
+    }
+
+    fn explain_list(&self, key: Key, value: &str) -> String {
+        let label = label_of(self.key);
+        let suggest_list = |items: &[&str]| {
+            let quoted: Option<Vec<String>> = items.iter().map(|item| quote_if_safe(key, item)).collect();
+            match quoted {
+                Some(quoted) => self.suggest(&format!("[{}]", quoted.join(", "))),
+                None => self.suggest("[\"ONE\", \"TWO\"]"),
             }
-            ValueKind::Text => Some(format!("text needs quotes: {}", self.suggest("\"VALUE\""))),
-            ValueKind::List | ValueKind::WholeOrList => {
-                let Some(items) = value.strip_prefix('[') else {
-                    let items = if may_show(value) { quoted(value) } else { "\"ONE\", \"TWO\"".to_owned() };
-                    return Some(format!(
-                        "{} is a list: {}",
-                        key_label(),
-                        self.suggest(&format!("[{items}]"))
-                    ));
-                };
-                let Some(items) = items.strip_suffix(']') else {
-                    return Some(format!("the list of {} has no ] at its end", key_label()));
-                };
-                let items: Vec<&str> = items.split(',').filter(|item| !item.trim().is_empty()).collect();
-                let items = if items.iter().all(|item| may_show(item)) {
-                    items.into_iter().map(quoted).collect::<Vec<_>>().join(", ")
-                } else {
-                    "\"ONE\", \"TWO\"".to_owned()
-                };
-                Some(format!(
-                    "text needs quotes, and a comma between two: {}",
-                    self.suggest(&format!("[{items}]"))
-                ))
-            }
-            ValueKind::Table => Some(format!("{} is a section of its own: [{}]", key_label(), key.name())),
-        }
+        };
+
+        let Some(items) = value.strip_prefix('[') else {
+            return format!("{label} is a list: {}", suggest_list(&[value]));
+        };
+        let Some(items) = items.strip_suffix(']') else {
+            return format!("the list of {label} has no ] at its end");
+        };
+        let items: Vec<&str> = items.split(',').filter(|item| !item.trim().is_empty()).collect();
+        format!("text needs quotes, and a comma between two: {}", suggest_list(&items))
     }
 
     /// Explains a bad value of a key that is not Muster's own, such as a k3s flag. It never quotes the value.
@@ -188,6 +180,12 @@ impl<'a> Line<'a> {
             format!("text needs quotes: {} = \"VALUE\"", if is_k3s_flag { self.name } else { "KEY" })
         })
     }
+}
+
+/// The text in quotes. `None` if it may be a secret, or has a quote or a backslash of its own.
+fn quote_if_safe(key: Key, text: &str) -> Option<String> {
+    let may_show = !key.names_secret_file() && !text.contains(['"', '\'', '\\']);
+    may_show.then(|| format!("\"{}\"", masked_text(key, text.trim())))
 }
 
 /// An example value for the key: its default, or a pattern.

@@ -17,6 +17,12 @@ const UID_MAP: &str = "/proc/self/uid_map";
 /// The id that the kernel shows in a container for users and groups from outside.
 const UNMAPPED_ID: u32 = 65_534;
 
+// Bits of a file's mode.
+const STICKY: u32 = 0o1000;
+const GROUP_WRITES: u32 = 0o020;
+const OTHERS_READ: u32 = 0o004;
+const OTHERS_WRITE: u32 = 0o002;
+
 /// Users and groups who may change configuration and tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Trusted {
@@ -49,28 +55,21 @@ impl Trusted {
 
     pub fn of(root: &Path, config_dir: Option<&Path>) -> Self {
         let owner_of = |path: &Path| {
-            fs::known_metadata(path)
-                .assume_absent("only root is then trusted")
-                .map_or((0, 0), |metadata| (metadata.uid(), metadata.gid()))
+            let metadata = fs::known_metadata(path).assume_absent("only root is then trusted");
+            metadata.map_or((0, 0), |metadata| (metadata.uid(), metadata.gid()))
         };
         let (owner, group) = owner_of(root);
         let map = fs::read_text(Path::new(UID_MAP)).ok().flatten().unwrap_or_default();
-        Self {
-            owner,
-            group,
-            config_dir: config_dir.map_or((0, 0), owner_of),
-            is_user_namespace: !is_identity_map(&map),
-        }
+        let config_dir = config_dir.map_or((0, 0), owner_of);
+        Self { owner, group, config_dir, is_user_namespace: !is_identity_map(&map) }
     }
 
-    /// Whether somebody untrusted can change this file or directory.
+    /// How somebody untrusted can change this file or directory. `None` if nobody can.
     pub fn check(self, metadata: &Metadata) -> Option<InsecurePermissions> {
         // In a directory with the sticky bit, users cannot remove or replace other users' files.
-        let sticky = metadata.is_dir() && metadata.mode() & 0o1000 != 0;
-        self.judge(
-            (metadata.uid(), metadata.gid()),
-            if sticky { metadata.mode() & !0o022 } else { metadata.mode() },
-        )
+        let is_sticky = metadata.is_dir() && metadata.mode() & STICKY != 0;
+        let mode = if is_sticky { metadata.mode() & !(GROUP_WRITES | OTHERS_WRITE) } else { metadata.mode() };
+        self.judge((metadata.uid(), metadata.gid()), mode)
     }
 
     /// Like [`Self::check`], and the file must not be world-readable.
@@ -86,15 +85,15 @@ impl Trusted {
         if !is_owner_trusted {
             return Some(InsecurePermissions::Owner(owner));
         }
-        if mode & 0o002 != 0 {
+        if mode & OTHERS_WRITE != 0 {
             return Some(InsecurePermissions::Writable);
         }
-        (mode & 0o020 != 0 && !is_group_trusted).then_some(InsecurePermissions::Group(group))
+        (mode & GROUP_WRITES != 0 && !is_group_trusted).then_some(InsecurePermissions::Group(group))
     }
 }
 
 fn check_not_world_readable(mode: u32) -> Option<InsecurePermissions> {
-    (mode & 0o004 != 0).then_some(InsecurePermissions::Readable)
+    (mode & OTHERS_READ != 0).then_some(InsecurePermissions::Readable)
 }
 
 /// Whether the `uid_map` maps every user id to itself, as it does outside a user namespace.

@@ -153,10 +153,8 @@ pub fn detect_surrounding_text(text: &str) -> Option<SurroundingText> {
     if is_enclosed(&['{'], &['}']) && text.contains("\"token\"") {
         return Some(SurroundingText::Json);
     }
-    if ["ENC[", "$ANSIBLE_VAULT;", "vault:v1:", "op://", "ref+vault://"]
-        .iter()
-        .any(|start| text.starts_with(start))
-    {
+    let encrypted_prefixes = ["ENC[", "$ANSIBLE_VAULT;", "vault:v1:", "op://", "ref+vault://"];
+    if encrypted_prefixes.iter().any(|prefix| text.starts_with(prefix)) {
         return Some(SurroundingText::Encrypted);
     }
     if muster_sys::template::is_unreplaced(text) {

@@ -59,22 +59,22 @@ impl StoreContents {
     /// cluster that writes the heartbeat, or else of the last backup.
     pub fn new(mut backups: Vec<BackupInfo>, heartbeat: Option<Heartbeat>, named: Option<&str>) -> Self {
         backups.sort_by(|left, right| left.id.cmp(&right.id));
-        let roster = heartbeat.as_ref().and_then(|heartbeat| heartbeat.roster.as_ref());
-        let ca_of_roster = |roster: &Roster| {
-            let backup = backups.iter().find(|backup| backup.cluster == roster.cluster);
-            roster.ca.clone().or_else(|| Some(backup?.ca.clone()))
-        };
         let named_backup = backups.iter().find(|backup| Some(&*backup.id) == named);
-        let ca = named_backup
-            .map(|backup| backup.ca.clone())
-            .or_else(|| ca_of_roster(roster?))
-            .or_else(|| Some(backups.last()?.ca.clone()));
+        let ca_of_named = named_backup.map(|backup| &backup.ca);
 
+        let roster = heartbeat.as_ref().and_then(|heartbeat| heartbeat.roster.as_ref());
+        let ca_of_heartbeat = roster.and_then(|roster| {
+            // Muster 0.4.0 writes no CA into the roster, so fall back to the CA of one of that cluster's backups.
+            let backup = backups.iter().find(|backup| backup.cluster == roster.cluster);
+            roster.ca.as_ref().or(backup.map(|backup| &backup.ca))
+        });
+        let ca = ca_of_named.or(ca_of_heartbeat).or(backups.last().map(|backup| &backup.ca)).cloned();
         Self::of_lineage(backups, heartbeat, ca.as_ref())
     }
 
     /// Splits the backups, which are sorted by name, into the lineage with this CA and the rest.
     pub fn of_lineage(backups: Vec<BackupInfo>, heartbeat: Option<Heartbeat>, ca: Option<&CaHash>) -> Self {
+        // `is_given_up` needs all backups, so first put them all into one list.
         let unsplit = Self { foreign: backups, heartbeat, ..Self::default() };
         // Only a heartbeat of this lineage can say which of its backups are given up.
         let roster_has_ca = unsplit.roster().is_some_and(|roster| roster.ca.as_ref() == ca);
@@ -127,25 +127,27 @@ impl StoreContents {
 
     /// Whether the cluster of the heartbeat does not continue this backup, although it has the same CA.
     pub fn is_given_up(&self, rank: Rank<'_>, cluster: &ClusterId, version: DataVersion) -> bool {
-        // A rewind undoes the backups made after its target (`rewind.backup`) and before itself (`rewind.since`). If
-        // the target is not in the store, all backups from before the rewind count as undone.
-        let rewind = self.roster().and_then(|roster| roster.rewind.as_ref());
-        let is_undone = rewind
-            .filter(|rewind| rewind.backup != rank.id && version < rewind.since)
-            .is_some_and(|rewind| {
-                let target = self
-                    .list_all()
-                    .find(|backup| backup.id == rewind.backup && backup.version < rewind.since);
-                target.is_none_or(|target| rank > target.rank())
-            });
+        let is_undone = self.is_undone_by_rewind(rank, version);
         is_undone || self.is_fork(cluster, version)
+    }
+
+    /// A rewind undoes the backups that were made after its target, and before the rewind itself. If the target is not
+    /// in the store, all backups from before the rewind count as undone.
+    fn is_undone_by_rewind(&self, rank: Rank<'_>, version: DataVersion) -> bool {
+        let Some(rewind) = self.roster().and_then(|roster| roster.rewind.as_ref()) else { return false };
+        if rank.id == rewind.backup || version >= rewind.since {
+            return false;
+        }
+        let target =
+            self.list_all().find(|backup| backup.id == rewind.backup && backup.version < rewind.since);
+        target.is_none_or(|target| rank > target.rank())
     }
 
     /// Whether this data is of a fork: another cluster of the lineage, whose era is no earlier than the heartbeat's.
     fn is_fork(&self, cluster: &ClusterId, version: DataVersion) -> bool {
         // A roster without a CA is from Muster 0.4.0. It has no era either, so it cannot reveal a fork.
-        let roster = self.roster().filter(|roster| roster.ca.is_some() && roster.ca.as_ref() == self.ca());
-        roster.is_some_and(|roster| version.era >= roster.era && *cluster != roster.cluster)
+        let Some(roster @ Roster { ca: Some(ca), .. }) = self.roster() else { return false };
+        self.ca() == Some(ca) && version.era >= roster.era && *cluster != roster.cluster
     }
 
     pub fn list_all(&self) -> impl Iterator<Item = &BackupInfo> {
@@ -188,11 +190,9 @@ impl StoreContents {
     /// Whether the store has a backup of this cluster, or a sealed (final) marker that names its founder as the
     /// restorer.
     pub fn vouches_for(&self, certificate: &Certificate) -> bool {
-        let id = &certificate.cluster_id;
-        self.restorer
-            .as_ref()
-            .is_some_and(|marker| marker.sealed && marker.node == certificate.founder.as_str())
-            || self.list_related().any(|backup| backup.cluster == *id)
+        let names_founder = |marker: &Restorer| marker.sealed && marker.node == certificate.founder.as_str();
+        self.restorer.as_ref().is_some_and(names_founder)
+            || self.list_related().any(|backup| backup.cluster == certificate.cluster_id)
     }
 
     /// The last era in which a cluster of the lineage has served.

@@ -39,7 +39,7 @@ impl FolderSeen {
 
     /// The role of the cluster with the birth certificate `own`. `recovery` is the number of its last recovery.
     pub fn find_role(&self, own: &Certificate, recovery: u64) -> FolderRole {
-        let Some((heartbeat, roster)) = self.heartbeat.as_ref().zip(self.roster()) else {
+        let Some(heartbeat @ Heartbeat { roster: Some(roster), .. }) = &self.heartbeat else {
             return FolderRole::Owner;
         };
         let precedence = self.compare(own, recovery, roster);
@@ -51,6 +51,7 @@ impl FolderSeen {
             let yields = precedence == Precedence::Theirs && heartbeat.age < HEARTBEAT_SILENCE;
             return if yields { FolderRole::Copy { owner } } else { FolderRole::Owner };
         }
+        // The earlier era prevails only if the owner's restore wrongly presumed that this cluster was lost.
         let prevails_over_restored_copy = precedence == Precedence::Ours && own.era < roster.era;
         if prevails_over_restored_copy {
             return FolderRole::Owner;
@@ -114,9 +115,13 @@ impl FolderSeen {
         let owner = self.roster().filter(|roster| roster.ca.as_ref() == Some(&own.ca_hash))?;
         let later_restores = || self.markers.iter().filter(|marker| marker.sealed && marker.era > own.era);
 
-        let is_presumed = later_restores().all(|marker| marker.presumes_lost.is_some())
-            && later_restores().any(|marker| marker.presumes_lost.as_ref() == Some(&own.cluster_id));
-        if is_presumed { later_restores().find(|marker| marker.era == owner.era) } else { None }
+        // One restore that did more than presume the loss of its predecessor is enough to supersede our cluster.
+        let all_only_presumed = later_restores().all(|marker| marker.presumes_lost.is_some());
+        let names_us = later_restores().any(|marker| marker.presumes_lost.as_ref() == Some(&own.cluster_id));
+        if !all_only_presumed || !names_us {
+            return None;
+        }
+        later_restores().find(|marker| marker.era == owner.era)
     }
 
     fn find_own_marker(&self, own: &Certificate) -> Option<&Restorer> {
@@ -135,10 +140,10 @@ impl FolderSeen {
             chosen.map(|backup| Rewind { backup, since: DataVersion { era: own.era, ..Default::default() } });
         let stored = self.roster().filter(|last| last.ca == roster.ca).and_then(|last| last.rewind.clone());
         // Drop the stored rewind if the cluster now runs on disks from before it, because that has undone it.
-        let stored = stored
-            .filter(|rewind| (rewind.since.era, rewind.since.recovery) <= (roster.era, roster.recovery));
+        let is_in_force =
+            |rewind: &Rewind| (rewind.since.era, rewind.since.recovery) <= (roster.era, roster.recovery);
 
-        let rewinds = [stored, of_restore, roster.rewind.clone()].into_iter().flatten();
+        let rewinds = [stored.filter(is_in_force), of_restore, roster.rewind.clone()].into_iter().flatten();
         Roster { rewind: rewinds.max_by_key(|rewind| rewind.since), ..roster.clone() }
     }
 }

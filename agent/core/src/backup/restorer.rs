@@ -45,14 +45,15 @@ impl Restorer {
         is_same_restore && (self.sealed || is_up_to_date)
     }
 
-    /// Whether `nominee` may take this marker from its holder. It may if the holder is gone, and `replaces` is its node
-    /// ID. It also may if its ballot is no lower and it has `heard` the holder in gossip, because both then take part
-    /// in the same election, which only one can win. A sealed marker yields only to a replacement in a later era.
+    /// Whether `nominee` may take this marker from its holder. `heard` and `replaces` are those of [`RestoreTerms`].
     pub fn yields_to(&self, nominee: &Restorer, heard: &BTreeSet<String>, replaces: Option<&str>) -> bool {
-        let is_outranked =
-            heard.contains(&self.node) && (self.era, self.ballot) <= (nominee.era, nominee.ballot);
-        let is_replaced = replaces == Some(&self.node);
-        if self.sealed { is_replaced && self.era < nominee.era } else { is_replaced || is_outranked }
+        let is_holder_gone = replaces == Some(&self.node);
+        if self.sealed {
+            return is_holder_gone && self.era < nominee.era;
+        }
+        // A holder that the nominee has heard in gossip takes part in the same election, which only one can win.
+        let is_in_same_election = heard.contains(&self.node);
+        is_holder_gone || (is_in_same_election && (self.era, self.ballot) <= (nominee.era, nominee.ballot))
     }
 }
 

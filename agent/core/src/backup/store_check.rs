@@ -108,10 +108,10 @@ impl StoreCheck {
     pub fn find_write_only_note(&self, store: &StoreSettings) -> Option<Why> {
         let stops_restore =
             |missing: &MissingAbility<'_>| matches!(missing.ability, Ability::Read | Ability::List);
-        let MissingAbility { ability, advice, .. } = self
-            .list_missing_abilities(store)
-            .into_iter()
-            .find(|missing| !missing.is_needed && stops_restore(missing))?;
+        // An ability that the settings need gets a warning instead.
+        let mut unneeded =
+            self.list_missing_abilities(store).into_iter().filter(|missing| !missing.is_needed);
+        let MissingAbility { ability, advice, .. } = unneeded.find(stops_restore)?;
 
         let detail =
             format!("a restore with these credentials would fail: they may not {}", ability.describe());
@@ -131,19 +131,19 @@ impl StoreCheck {
             self.list_missing_abilities(store).into_iter().find(|missing| missing.is_needed)?;
         let next = format!("{advice}. Muster tries again within 5 minutes. To try now: muster backup check");
 
-        Some(match ability {
-            Ability::Write => {
-                Why::new(Rule::BackupNotStored, format!("the bucket takes no backup: {cause}"), next)
-            }
-            _ => {
-                let detail = format!(
-                    "Muster cannot {} in the bucket, so {}: {cause}",
-                    ability.describe(),
-                    ability.consequence()
-                );
-                Why::new(Rule::StoreLimited, detail, next)
-            }
-        })
+        if ability == Ability::Write {
+            return Some(Why::new(
+                Rule::BackupNotStored,
+                format!("the bucket takes no backup: {cause}"),
+                next,
+            ));
+        }
+        let detail = format!(
+            "Muster cannot {} in the bucket, so {}: {cause}",
+            ability.describe(),
+            ability.consequence()
+        );
+        Some(Why::new(Rule::StoreLimited, detail, next))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Finds settings that a new machine cannot bring into a running cluster, as when an instance refresh replaces all
-//! machines. Machines gossip their parameters in full. Of the other settings they gossip only a short digest for each
-//! *part*: a section, a file, or a single flag of k3s.
+//! machines. Machines gossip their *parameters*, the settings that all must share, in full. Of the other settings they
+//! gossip only a short digest for each *part*: a section, a file, or a single flag of k3s.
 
 use std::collections::BTreeSet;
 
@@ -64,39 +64,34 @@ pub fn list_conflicts(
     // A trailing `+` makes k3s append to a flag. With or without it, the key means the same flag.
     let keys: BTreeSet<&str> = keys.map(|key| key.trim_end_matches('+')).collect();
 
-    let parameter_conflicts = keys.into_iter().filter_map(|key| {
+    let mut conflicts = Vec::new();
+    for key in keys {
         let new_value = read_value(new.parameters, key);
         let cluster_value = read_value(server.parameters, key);
-        if new_value == cluster_value {
-            return None;
+        if new_value != cluster_value
+            && let Some(advice) = advise(key, new_value, cluster_value, allowed)
+        {
+            let detail = format!("{key} is {}, and the cluster has {}", show(new_value), show(cluster_value));
+            conflicts.push(Conflict { key: key.to_owned(), detail, advice });
         }
-        let advice = advise(key, new_value, cluster_value, allowed)?;
-
-        let detail = format!("{key} is {}, and the cluster has {}", show(new_value), show(cluster_value));
-        Some(Conflict { key: key.to_owned(), detail, advice })
-    });
+    }
 
     let is_worker = false;
     let differing_parts = list_differing_parts(new.digests, server.digests, is_worker);
-    let needed_procedures = procedures().filter(|procedure| differing_parts.contains(&procedure.name()));
-    let flag_conflicts = needed_procedures.filter_map(|procedure| {
-        Some(Conflict {
-            key: format!("{SERVER_CONFIG}.{}", procedure.flag),
-            detail: format!("{} in {SERVER_CONFIG} is not that of the cluster", procedure.name()),
-            advice: advise_on_procedure(procedure.name(), allowed)?,
-        })
-    });
-    let healing_conflict =
-        if differing_parts.contains(&"healing") { find_healing_conflict(new, server) } else { None };
-    parameter_conflicts.chain(flag_conflicts).chain(healing_conflict).collect()
-}
-
-fn find_healing_conflict(new: SettingsSummary<'_>, server: SettingsSummary<'_>) -> Option<Conflict> {
-    (new.is_healing_off && !server.is_healing_off).then(|| Conflict {
-        key: "healing.mode".to_owned(),
-        detail: "healing.mode is off, so new servers would leave without a successor".to_owned(),
-        advice: "put it back. Or first run on a server: muster config set healing.mode off".to_owned(),
-    })
+    for procedure in procedures().filter(|procedure| differing_parts.contains(&procedure.name())) {
+        if let Some(advice) = advise_on_procedure(procedure.name(), allowed) {
+            let detail = format!("{} in {SERVER_CONFIG} is not that of the cluster", procedure.name());
+            conflicts.push(Conflict { key: format!("{SERVER_CONFIG}.{}", procedure.flag), detail, advice });
+        }
+    }
+    if differing_parts.contains(&"healing") && new.is_healing_off && !server.is_healing_off {
+        conflicts.push(Conflict {
+            key: "healing.mode".to_owned(),
+            detail: "healing.mode is off, so new servers would leave without a successor".to_owned(),
+            advice: "put it back. Or first run on a server: muster config set healing.mode off".to_owned(),
+        });
+    }
+    conflicts
 }
 
 /// The conflict of a `k3s.version` to which the servers would refuse to upgrade.
@@ -141,16 +136,8 @@ fn show(value: &str) -> &str {
 /// The advice for a parameter that differs. `None` if replacing the machines is enough to make the change.
 fn advise(key: &str, new_value: &str, cluster_value: &str, allowed: &[String]) -> Option<String> {
     let advise_config_set = |reason: &str| {
-        let command = if new_value.is_empty() && key != "k3s.disable" {
-            let default = match flag_of(key) {
-                "secrets-encryption-provider" => "aescbc",
-                _ => "false",
-            };
-            format!("{key} {default}")
-        } else {
-            format!("{key} '{new_value}'")
-        };
-        Some(format!("put it back: {reason}. Or first run on a server: muster config set {command}"))
+        let value = spell_for_config_set(key, new_value);
+        Some(format!("put it back: {reason}. Or first run on a server: muster config set {key} {value}"))
     };
     let advise_unchangeable =
         || Some("put it back: this cannot be changed in an existing cluster".to_owned());
@@ -158,8 +145,12 @@ fn advise(key: &str, new_value: &str, cluster_value: &str, allowed: &[String]) -
 
     match flag_of(key) {
         "cluster" | "founders" | "service-node-port-range" => None,
-        "servers" if can_resize(new_value.parse().ok()?, cluster_value.parse().ok()?) => None,
-        "servers" => advise_config_set("a refresh changes this only from three servers upwards"),
+        "servers" => match (new_value.parse::<usize>(), cluster_value.parse::<usize>()) {
+            (Ok(new), Ok(running)) if !can_resize(new, running) => {
+                advise_config_set("a refresh changes this only from three servers upwards")
+            }
+            _ => None,
+        },
         "disable" if disables_service_lb(new_value) == disables_service_lb(cluster_value) => None,
         "secrets-encryption" if cluster_value.is_empty() => None,
         "secrets-encryption" | "datastore" => advise_unchangeable(),
@@ -169,16 +160,20 @@ fn advise(key: &str, new_value: &str, cluster_value: &str, allowed: &[String]) -
     }
 }
 
-fn advise_on_procedure(name: &str, allowed: &[String]) -> Option<String> {
-    let procedure = procedures().find(|procedure| procedure.name() == name)?;
+/// A normalised value as `muster config set` takes it. An unset flag is written as k3s's default.
+fn spell_for_config_set(key: &str, value: &str) -> String {
+    if !value.is_empty() || key == "k3s.disable" {
+        return format!("'{value}'");
+    }
+    String::from(if flag_of(key) == "secrets-encryption-provider" { "aescbc" } else { "false" })
+}
 
-    let is_allowed = allowed.iter().any(|allowed_name| allowed_name == name);
-    (!is_allowed).then(|| {
-        format!(
-            "put it back: {}. To change it by hand: docs/configuration.md#changing-a-flag-of-k3s",
-            procedure.harm
-        )
-    })
+fn advise_on_procedure(name: &str, allowed: &[String]) -> Option<String> {
+    if allowed.iter().any(|allowed_name| allowed_name == name) {
+        return None;
+    }
+    let harm = procedures().find(|procedure| procedure.name() == name)?.harm;
+    Some(format!("put it back: {harm}. To change it by hand: docs/configuration.md#changing-a-flag-of-k3s"))
 }
 
 #[cfg(test)]

@@ -30,17 +30,10 @@ pub enum FlagOwner {
     AllServers,
 }
 
+// Why a flag is refused, or what to use instead.
 pub const ADDRESS: &str = "nodes find and check each other at this address and port";
-const DATASTORE: &str = "k3s.datastore";
 const WHOLE_CONTROL_PLANE: &str = "every server runs all of the control plane";
 const RESET: &str = "a reset or a restore is never done at a start";
-pub const S3_SECRET: &str = "etcd-s3-config-secret";
-
-/// Whether setting this flag makes k3s ignore the Secret with its S3 configuration (`pkg/etcd/s3`).
-pub fn hides_s3_secret(flag: &str) -> bool {
-    flag.starts_with("etcd-s3-") && ![S3_SECRET, "etcd-s3-retention"].contains(&flag)
-}
-
 const NO_S3_KEYS: &str = "a secret does not belong there: move it and all other etcd-s3-* keys into a Secret, and name that in etcd-s3-config-secret";
 const KUBECONFIG: &str = "anyone who reads that file is an administrator of the cluster. For one user: \
                           muster kubeconfig --user NAME. For a group: write-kubeconfig-group";
@@ -180,10 +173,17 @@ pub const FLAGS: [(&str, FlagOwner, Change); 124] = [
 
 /// Prefixes of further flags that decide which cluster a node is in.
 pub const FAMILIES: [(&str, FlagOwner); 2] =
-    [("cluster-reset", Membership(RESET)), ("datastore-", MembershipSetting(DATASTORE))];
+    [("cluster-reset", Membership(RESET)), ("datastore-", MembershipSetting("k3s.datastore"))];
 
 /// Short for `server`, `token`, `data-dir`, `node-ip` and `config`.
 const SHORT_CLUSTER_FLAGS: [&str; 5] = ["s", "t", "d", "i", "c"];
+
+pub const S3_SECRET: &str = "etcd-s3-config-secret";
+
+/// Whether setting this flag makes k3s ignore the Secret with its S3 configuration (`pkg/etcd/s3`).
+pub fn hides_s3_secret(flag: &str) -> bool {
+    flag.starts_with("etcd-s3-") && ![S3_SECRET, "etcd-s3-retention"].contains(&flag)
+}
 
 /// Strips a key's leading dashes, and the trailing `+` that makes k3s append. Blanks are stripped too: k3s would
 /// not know such a key, but a key that looks like a known flag should be checked as that flag.
@@ -199,10 +199,8 @@ pub fn owner_of_flag(key: &str) -> Option<FlagOwner> {
 }
 
 pub fn list_operator_flags() -> impl Iterator<Item = &'static str> {
-    FLAGS
-        .iter()
-        .filter(|(_, owner, _)| matches!(owner, ServersAndAgents | Servers | AllServers))
-        .map(|(name, ..)| *name)
+    let rows = FLAGS.iter().filter(|(_, owner, _)| matches!(owner, ServersAndAgents | Servers | AllServers));
+    rows.map(|(name, ..)| *name)
 }
 
 /// Whether an operator may set it. Muster passes on the flags that it does not know.
@@ -251,9 +249,7 @@ pub fn procedures() -> impl Iterator<Item = Procedure> {
 
 /// Whether this flag has a cluster-wide Muster setting that can never change.
 pub fn is_immutable_flag(key: &str) -> bool {
-    FLAGS
-        .iter()
-        .any(|row| matches!(row, (name, FlagOwner::SharedSetting(_), Change::ForLife) if *name == key))
+    FLAGS.iter().any(|row| matches!(row, (name, SharedSetting(_), ForLife) if *name == key))
 }
 
 #[cfg(test)]

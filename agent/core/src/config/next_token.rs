@@ -74,10 +74,10 @@ impl NextToken {
     /// Carries `left_out` and `workers` over from the previous rotation. `remembered` is every machine that this
     /// server knows.
     pub fn inherit(&mut self, earlier: &Self, remembered: &BTreeSet<NodeId>) {
-        // After a leak, every known machine that did not get the token is left out. Otherwise the old list carries
-        // over.
-        let candidates = if earlier.leaked { remembered.clone() } else { &earlier.left_out & remembered };
-        self.left_out = &candidates - &earlier.members;
+        // After a leak, each known machine that missed the token is left out. Otherwise the old list carries over.
+        let missed_token = remembered.difference(&earlier.members);
+        self.left_out =
+            missed_token.filter(|id| earlier.leaked || earlier.left_out.contains(*id)).cloned().collect();
 
         let is_recent = self.made_unix.saturating_sub(earlier.made_unix) < WORKERS_RETURN_SECONDS;
         if is_recent && !self.leaked && !earlier.leaked {
@@ -110,7 +110,7 @@ impl NextToken {
             made_unix: self.made_unix,
             leaked: self.leaked,
         };
-        // Reserve the full size: a growing buffer leaves copies in memory.
+        // Reserve 4 KiB for the token and 64 bytes for each machine: a growing buffer leaves copies in memory.
         let machines = self.members.len() + self.workers.len() + self.left_out.len();
         let mut bytes = Zeroizing::new(Vec::with_capacity(4_096 + 64 * machines));
         let written = serde_json::to_writer(&mut *bytes, &text);
@@ -126,7 +126,7 @@ impl NextToken {
 
     /// What this machine gossips about the rotation. `id` gives a token's public id.
     pub fn claim(&self, id: impl Fn(&Secret) -> String) -> TokenClaim {
-        let knows = (self.stage != Stage::Done).then(|| id(&self.token));
+        let knows = if self.stage == Stage::Done { None } else { Some(id(&self.token)) };
         let (sending_token, _) = self.tokens();
         TokenClaim { uses: Some(id(&sending_token)), knows, ..TokenClaim::default() }
     }

@@ -43,7 +43,7 @@ impl NextWorkerToken {
     /// Serialises the token. The result is as secret as the token.
     pub fn text(&self) -> Zeroizing<Vec<u8>> {
         let text = Serialised { token: self.token.expose(), replaces: self.replaces.clone() };
-        // Reserve the full size: a growing buffer leaves copies in memory.
+        // Reserve 256 bytes for the token and 64 for each digest: a growing buffer leaves copies in memory.
         let mut bytes = Zeroizing::new(Vec::with_capacity(256 + 64 * self.replaces.len()));
         let written = serde_json::to_writer(&mut *bytes, &text);
         debug_assert!(written.is_ok(), "it is text");

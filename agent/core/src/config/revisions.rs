@@ -83,11 +83,8 @@ impl Revision {
 
     pub fn pruned_files(&self) -> BTreeSet<String> {
         let listed = self.values.get(PRUNE).and_then(Value::as_array).into_iter().flatten();
-        listed
-            .filter_map(Value::as_str)
-            .filter(|name| !self.files.contains_key(*name))
-            .map(str::to_owned)
-            .collect()
+        let names = listed.filter_map(Value::as_str);
+        names.filter(|name| !self.files.contains_key(*name)).map(str::to_owned).collect()
     }
 
     /// The keys and files that are not the same in both.
@@ -196,9 +193,8 @@ impl Revisions {
         self
     }
 
-    /// The copy that proposes the settings `after`; `None` while a change is rolling out. It reuses the number of a
-    /// proposal that never began. `known` is this machine's copy, which may be behind `highest_begun` (the highest
-    /// number whose rollout any machine has begun) after a restore.
+    /// The copy that proposes the settings `after`; `None` while a change is rolling out. `known` is this machine's
+    /// copy. `highest_begun` is the highest number whose rollout any machine has begun.
     pub fn propose(
         known: Option<&Self>,
         ca: &CaHash,
@@ -211,12 +207,14 @@ impl Revisions {
         }
 
         let (next, attempt) = match known.map(|known| &known.stamp) {
-            Some(Stamp { stage: Stage::Proposed, number, attempt, .. }) => (*number, attempt + 1),
-            other => (other.map_or(0, |stamp| stamp.number) + 1, 0),
+            // A proposal that never began leaves its number to the next one.
+            Some(stamp) if stamp.stage == Stage::Proposed => (stamp.number, stamp.attempt + 1),
+            Some(stamp) => (stamp.number + 1, 0),
+            None => (1, 0),
         };
-        // Skip the numbers that are already used, but by a bounded distance, because `highest_begun` comes from peers.
-        let first_unused = highest_begun.saturating_add(1);
-        let number = first_unused.min(next + MAX_HISTORY as u64).max(next);
+        // After a restore, `known` may be behind the other machines. Skip the numbers that they have used, but by a
+        // bounded distance, because `highest_begun` comes from peers.
+        let number = highest_begun.saturating_add(1).min(next + MAX_HISTORY as u64).max(next);
 
         let mut undo_targets = known.map(Self::list_undo_targets).unwrap_or_default();
         let earlier = undo_targets.pop().cloned();
@@ -246,8 +244,8 @@ impl Revisions {
             return Some(self.clone().end(Err(failure)));
         }
 
-        let proposal =
-            Self::propose(Some(self), &self.ca, by, self.next_undo_target()?.clone(), highest_begun)?;
+        let target = self.next_undo_target()?.clone();
+        let proposal = Self::propose(Some(self), &self.ca, by, target, highest_begun)?;
         Some(Self { is_undo: true, ..proposal }.begin(lines, at_unix))
     }
 

@@ -265,9 +265,9 @@ pub enum Reboots {
 
 impl Default for Healing {
     /// Kubernetes moves pods away from a silent node after five minutes, so a reboot may take that long. A
-    /// joining k3s needs one to two minutes on a slow disk. `patience` must end before the five minutes after
-    /// which etcd's leader removes a stuck learner. Otherwise that k3s adds its learner again at once, and blocks the
-    /// next machine for five more minutes.
+    /// joining k3s needs one to two minutes on a slow disk. `promotion_timeout` must end before the five minutes
+    /// after which etcd's leader removes a stuck learner. Otherwise that k3s adds its learner again at once, and blocks
+    /// the next machine for five more minutes.
     fn default() -> Self {
         Self {
             mode: HealingMode::Auto,

@@ -139,15 +139,7 @@ fn save_newer_order(case: &Case<'_>, adoption: &Adoption) -> Option<Plan> {
 /// Reports on a k3s that Muster only watches, and begins the take-over once it is ordered and nothing holds it back.
 fn plan_watching(case: &Case<'_>, adoption: &Adoption) -> Plan {
     let Case { seen, settings, role, .. } = *case;
-    let failure = adoption.failed.as_ref().map(|cause| {
-        let next = match adoption.sqlite {
-            true => {
-                "k3s runs on sqlite as before. Remove the cause, run muster adopt --undo, and adopt it again"
-            }
-            false => "k3s runs as before. Remove the cause, then run on a server: muster adopt --take-over",
-        };
-        Why::new(Rule::AdoptionFailed, cause.clone(), next)
-    });
+    let failure = explain_failed_switch(adoption);
     let file_acts = [update_files(case)];
     if adoption.sqlite
         && let Some(why) = failure.clone()
@@ -157,47 +149,69 @@ fn plan_watching(case: &Case<'_>, adoption: &Adoption) -> Plan {
     if !seen.is_ready(role) {
         let phase = if seen.record.served { Phase::Degraded } else { Phase::Joining };
         let mut plan = acts(phase, explain_not_ready(case), file_acts, WAITING_TICK);
-        plan.why.splice(0..0, warn_of_missed_recovery(case));
+        if let Some(warning) = warn_of_missed_recovery(case) {
+            plan.why.insert(0, warning);
+        }
         plan.why.extend(failure);
         return plan;
     }
+
     let mut plan = acts(Phase::Serving, member::explain_serving(settings, role), file_acts, STEADY_TICK);
     let new_voters = heal::find_changed_voters(seen);
     if !seen.record.served || new_voters.is_some() {
         let voters = new_voters.unwrap_or_else(|| seen.record.voters.clone());
         plan.commit = Some(Box::new(Record { served: true, voters, ..Record::clone(&seen.record) }));
     }
-    let why = match (failure, &seen.heal.adoption.obstacle) {
-        (Some(why), _) => why,
-        (None, Known::Yes(obstacle)) => {
-            let next = "see docs/adopt.md#if-a-machine-is-not-taken-over";
-            Why::new(Rule::AdoptionBlocked, obstacle.clone(), next)
-        }
-        _ if adoption.order == 0 => Why::new(
-            Rule::AdoptionWatching,
-            "Muster backs this cluster up and reports on it. It does not heal or upgrade it yet",
-            "invite every machine, then run on a server: muster adopt --take-over",
-        ),
-        _ => {
-            let blocker = explain_wait(seen, role)
-                .or_else(|| change::find_turn_hold(seen, role, case.certificate))
-                .or_else(|| admission::find_admission_hold(seen, Operation::TakeOver));
-            let Some(blocker) = blocker else {
-                return commit_step(case, adoption, Switching(Switch::Service));
-            };
-            plan.wake = WAITING_TICK;
-            let next = match missing_server(seen) {
-                Some(name) => {
-                    format!("{blocker}. Only if {name} was reset or destroyed: kubectl delete node {name}")
-                        .into()
-                }
-                None => blocker,
-            };
-            Why::new(Rule::Adopting, "Muster is about to take k3s over on this machine", next)
-        }
+
+    if let Some(why) = failure.or_else(|| explain_need_for_operator(seen, adoption)) {
+        plan.why.push(why);
+        return plan;
+    }
+    if let Some(why) = explain_take_over_wait(case) {
+        plan.why.push(why);
+        plan.wake = WAITING_TICK;
+        return plan;
+    }
+    commit_step(case, adoption, Switching(Switch::Service))
+}
+
+fn explain_failed_switch(adoption: &Adoption) -> Option<Why> {
+    let cause = adoption.failed.clone()?;
+    let next = if adoption.sqlite {
+        "k3s runs on sqlite as before. Remove the cause, run muster adopt --undo, and adopt it again"
+    } else {
+        "k3s runs as before. Remove the cause, then run on a server: muster adopt --take-over"
     };
-    plan.why.push(why);
-    plan
+    Some(Why::new(Rule::AdoptionFailed, cause, next))
+}
+
+/// What the operator must do before a take-over: remove an obstacle, or give the order.
+fn explain_need_for_operator(seen: &Observed, adoption: &Adoption) -> Option<Why> {
+    if let Known::Yes(obstacle) = &seen.heal.adoption.obstacle {
+        let next = "see docs/adopt.md#if-a-machine-is-not-taken-over";
+        return Some(Why::new(Rule::AdoptionBlocked, obstacle.clone(), next));
+    }
+    let is_take_over_ordered = adoption.order != 0;
+    if is_take_over_ordered {
+        return None;
+    }
+    Some(Why::new(
+        Rule::AdoptionWatching,
+        "Muster backs this cluster up and reports on it. It does not heal or upgrade it yet",
+        "invite every machine, then run on a server: muster adopt --take-over",
+    ))
+}
+
+/// What an ordered take-over still waits for, such as its turn.
+fn explain_take_over_wait(case: &Case<'_>) -> Option<Why> {
+    let Case { seen, role, certificate, .. } = *case;
+    let mut next = explain_wait(seen, role)
+        .or_else(|| change::find_turn_hold(seen, role, certificate))
+        .or_else(|| admission::find_admission_hold(seen, Operation::TakeOver))?;
+    if let Some(name) = missing_server(seen) {
+        next = format!("{next}. Only if {name} was reset or destroyed: kubectl delete node {name}").into();
+    }
+    Some(Why::new(Rule::Adopting, "Muster is about to take k3s over on this machine", next))
 }
 
 /// Warns that this watched server may have missed a recovery. Muster does not move a watched server's data, and a
@@ -243,14 +257,22 @@ fn plan_switch(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
     let Case { seen, role, .. } = *case;
     let AdoptionSeen { last_result: file_update, since, .. } = &seen.heal.adoption;
     let is_stopped = seen.is_stopped(role);
-    let act = match (file_update, switch) {
-        (Some(Err(cause)), _) => return commit_failure(case, adoption, Reverting(switch), cause),
-        (Some(Ok(())), _) if is_stopped => return commit_step(case, adoption, Trying(switch)),
-        (None, Switch::Datastore) if is_stopped => update_files(case),
-        (_, Switch::Datastore) => Act::Stop { role },
-        (None, Switch::Service) if !is_stopped && seen.is_ready(role) => update_files(case),
-        (Some(Ok(())), Switch::Service) if seen.age(*since) < STOP_TIMEOUT => Act::StopInTurn { role },
-        (_, Switch::Service) => return commit_step(case, adoption, Reverting(switch)),
+    let are_files_updated = match file_update {
+        Some(Err(cause)) => return commit_failure(case, adoption, Reverting(switch), cause),
+        Some(Ok(())) => true,
+        None => false,
+    };
+    if are_files_updated && is_stopped {
+        return commit_step(case, adoption, Trying(switch));
+    }
+
+    let act = match switch {
+        Switch::Datastore if is_stopped => update_files(case),
+        Switch::Datastore => Act::Stop { role },
+        Switch::Service if !are_files_updated && !is_stopped && seen.is_ready(role) => update_files(case),
+        Switch::Service if are_files_updated && seen.age(*since) < STOP_TIMEOUT => Act::StopInTurn { role },
+        // k3s is not ready to report its flags, or its turn to stop has not come in time.
+        Switch::Service => return commit_step(case, adoption, Reverting(switch)),
     };
     continue_step(case, adoption, Some(act))
 }
@@ -278,9 +300,10 @@ fn plan_trial(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
         }
         _ => {}
     }
+
     let refuses_flag = seen.k3s.faults.iter().any(K3sFault::is_refused_flag);
-    let trial = TRIAL_TIMEOUT + Duration::from_secs(*sqlite_mib);
-    let limit = if is_stopped || refuses_flag { START_TIMEOUT } else { trial };
+    let full_trial = TRIAL_TIMEOUT + Duration::from_secs(*sqlite_mib);
+    let limit = if is_stopped || refuses_flag { START_TIMEOUT } else { full_trial };
     if seen.age(*since) < limit {
         return continue_step(case, adoption, is_stopped.then_some(Act::Start { role }));
     }

@@ -37,9 +37,14 @@ pub(super) fn find_repair_blocker(seen: &Observed) -> Option<Cow<'static, str>> 
     if seen.k3s.damage.is_healing_off {
         return Some("Muster changes nothing, because healing.mode is \"off\"".into());
     }
-    let has_reached_limit = seen.k3s.damage.recent_repairs >= MAX_REPAIRS_PER_HOUR;
-    let limit_reached = "three repairs have not helped, so the next waits for an hour. Check the disk: dmesg";
-    pause::advise_if_paused(seen).or_else(|| has_reached_limit.then(|| limit_reached.into()))
+    if let Some(advice) = pause::advise_if_paused(seen) {
+        return Some(advice);
+    }
+    if seen.k3s.damage.recent_repairs >= MAX_REPAIRS_PER_HOUR {
+        let advice = "three repairs have not helped, so the next waits for an hour. Check the disk: dmesg";
+        return Some(advice.into());
+    }
+    None
 }
 
 fn phase(seen: &Observed) -> Phase {
@@ -60,6 +65,7 @@ pub(super) fn replaces_files(case: &Case<'_>) -> Option<RuleResult> {
         ));
     }
     let (first, others) = seen.k3s.damage.files.split_first()?;
+    // A k3s that is Ready is repaired in its turn instead (see `change/restart.rs`).
     // If etcd may be damaged as well, the files must stay, because k3s could restore some of them only from etcd.
     if seen.is_ready(role) || seen.k3s.damage.must_keep_files() {
         return None;
@@ -132,9 +138,11 @@ pub(super) fn describe_etcd_damage(seen: &Observed) -> Option<String> {
     if !is_etcd_server || seen.k3s.votes() {
         return None;
     }
-    let behind = || "etcd's log lacks entries that this server has confirmed".to_owned();
-    let in_files = seen.k3s.damage.find_damaged_etcd_file().map(describe);
-    in_files.or_else(|| seen.k3s.has_fault(Rule::K3sEtcdLogBehind).then(behind))
+    if let Some(file) = seen.k3s.damage.find_damaged_etcd_file() {
+        return Some(describe(file));
+    }
+    let is_log_behind = seen.k3s.has_fault(Rule::K3sEtcdLogBehind);
+    is_log_behind.then(|| "etcd's log lacks entries that this server has confirmed".to_owned())
 }
 
 /// The end of etcd's log, unless it may have lost entries.
@@ -147,22 +155,20 @@ pub fn intact_log_end(seen: &Observed) -> Option<LogEnd> {
 pub(super) fn rejoins(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, role, .. } = *case;
     let detail = describe_etcd_damage(seen)?;
-    let next = match may_rejoin(case) {
-        Ok(()) => {
-            let next = "its data is moved aside, not deleted, and it joins again under the same name";
-            return RuleResult::plan(add_repair_step(
-                case,
-                RepairCause::DamagedEtcd,
-                plan_discard_data(&seen.record, Rule::DataDamaged, detail, next),
-            ));
-        }
-        Err(next) => next,
+    let Some(blocker) = find_rejoin_blocker(case) else {
+        let next = "its data is moved aside, not deleted, and it joins again under the same name";
+        let plan = plan_discard_data(&seen.record, Rule::DataDamaged, detail, next);
+        return RuleResult::plan(add_repair_step(case, RepairCause::DamagedEtcd, plan));
     };
+
     // It may not rejoin yet, so keep starting k3s: the quorum may need this server, and etcd may cope with the damage.
-    let start = seen.is_stopped(role).then_some(Act::Start { role });
-    let ask = seen.find_join_server(certificate).map(|server| ask_members(server, certificate));
-    let why = Why::new(Rule::DataDamaged, detail, next);
-    let mut plan = acts(Phase::Degraded, why, start.into_iter().chain(ask), WAITING_TICK);
+    let mut plan = acts(Phase::Degraded, Why::new(Rule::DataDamaged, detail, blocker), [], WAITING_TICK);
+    if seen.is_stopped(role) {
+        plan.acts.push(Act::Start { role });
+    }
+    if let Some(server) = seen.find_join_server(certificate) {
+        plan.acts.push(ask_members(server, certificate));
+    }
     plan.why.extend(quorum_lost(seen));
     RuleResult::plan(plan)
 }
@@ -208,19 +214,19 @@ pub(super) fn add_repair_step(case: &Case<'_>, cause: RepairCause, mut plan: Pla
     plan
 }
 
-/// Whether this server may move its data aside now, or what happens instead.
-fn may_rejoin(case: &Case<'_>) -> Result<(), Cow<'static, str>> {
+/// Why this server may not move its data aside now.
+fn find_rejoin_blocker(case: &Case<'_>) -> Option<Cow<'static, str>> {
     let seen = case.seen;
     let find_hazard =
         |kind| if kind == Hazard::Needed { find_need_for_data(case) } else { hazard(seen, kind) };
-    match admit(Operation::Rejoin, AdmissionPoint::Act, find_hazard) {
-        Err(refusal) => Err(refusal.why.next),
-        Ok(()) if seen.k3s.damage.is_healing_off => {
-            Err("Muster changes nothing, because healing.mode is \"off\". To rejoin empty: muster reset"
-                .into())
-        }
-        Ok(()) => Ok(()),
+    if let Err(refusal) = admit(Operation::Rejoin, AdmissionPoint::Act, find_hazard) {
+        return Some(refusal.why.next);
     }
+    if seen.k3s.damage.is_healing_off {
+        let advice = "Muster changes nothing, because healing.mode is \"off\". To rejoin empty: muster reset";
+        return Some(advice.into());
+    }
+    None
 }
 
 /// Why the cluster may need this server's data. Unless the local etcd works, the member list comes from another server.
@@ -269,24 +275,25 @@ fn advise_without_quorum(seen: &Observed) -> String {
     };
     let voters = seen.voters();
     let intact_peers: Vec<&String> = voters.keys().filter(is_intact_peer).collect();
-    let advice = match intact_peers.first() {
-        Some(_) if intact_peers.len() >= majority(voters.len()) => {
-            return "waits until the other servers serve. If they are off, start them".to_owned();
+    if intact_peers.len() >= majority(voters.len()) {
+        return "waits until the other servers serve. If they are off, start them".to_owned();
+    }
+
+    let advice = match (intact_peers.first(), newest_backup(seen)) {
+        (Some(name), Some(backup)) => format!(
+            "Too few servers have whole data. {backup}. To continue with the data of {name}, run there: muster recover"
+        ),
+        (Some(name), None) => format!(
+            "Too few servers have whole data. To continue with the data of {name}, run there: muster recover"
+        ),
+        (None, Some(backup)) => {
+            format!("No other server has the data. {backup}. To go back to it: muster recover --from latest")
         }
-        Some(name) => {
-            let backup = newest_backup(seen).map_or_else(String::new, |backup| format!(" {backup}."));
-            format!(
-                "Too few servers have whole data.{backup} To continue with the data of {name}, run there: muster recover"
-            )
+        (None, None) => {
+            "No other server has the data, and no backup is known. Copy this disk before you try \
+                         anything: docs/recovery.md#a-damaged-machine"
+                .to_owned()
         }
-        None => match newest_backup(seen) {
-            Some(backup) => format!(
-                "No other server has the data. {backup}. To go back to it: muster recover --from latest"
-            ),
-            None => "No other server has the data, and no backup is known. Copy this disk before you try \
-                     anything: docs/recovery.md#a-damaged-machine"
-                .to_owned(),
-        },
     };
     format!("Muster changes nothing. {advice}")
 }
@@ -303,10 +310,12 @@ fn newest_backup(seen: &Observed) -> Option<String> {
 /// Reports signs of a failing disk. They keep this machine from being chosen as a server.
 pub(super) fn warn_of_failing_disk(seen: &Observed) -> Option<Why> {
     let damage = &seen.k3s.damage;
-    let sign = match damage.times_damaged {
-        _ if damage.is_read_only => "the file system of k3s's data is read-only".to_owned(),
-        0 | 1 => return None,
-        times => format!("k3s's files were damaged {times} times within a week"),
+    let sign = if damage.is_read_only {
+        "the file system of k3s's data is read-only".to_owned()
+    } else if damage.times_damaged >= 2 {
+        format!("k3s's files were damaged {} times within a week", damage.times_damaged)
+    } else {
+        return None;
     };
     let next = "check the disk and the power supply (dmesg), and replace what fails. Meanwhile this machine is \
                 not chosen as a server";

@@ -77,14 +77,15 @@ pub fn find_start_blocker(seen: &Observed) -> Option<Blocker> {
     if let Some(fault) = database.faults.iter().find(|fault| !lets_k3s_start(fault)) {
         return Some(Blocker::Wrong(explain_fault(fault)));
     }
-    match (database.keys, &database.founder) {
-        (Keys::Saved, _) => None,
-        (_, Some(founder)) if founder.node == seen.node.id.as_str() => None,
-        (_, None) => Some(Blocker::NoFounder),
-        (_, Some(founder)) => {
-            Some(Blocker::OtherFounder(explain_other_founder(seen, &founder.node, &founder.name)))
-        }
+    // Once the cluster's keys are saved, any server may start. Until then, only the founder may.
+    if database.keys == Keys::Saved {
+        return None;
     }
+    let Some(founder) = &database.founder else { return Some(Blocker::NoFounder) };
+    if founder.node == seen.node.id.as_str() {
+        return None;
+    }
+    Some(Blocker::OtherFounder(explain_other_founder(seen, &founder.node, &founder.name)))
 }
 
 /// Why no server of this cluster may run on the database.
@@ -120,8 +121,8 @@ fn explain_wrong_database(found: Option<&str>) -> Why {
     Why::new(Rule::DatastoreReplaced, detail, next)
 }
 
-fn explain_other_founder(seen: &Observed, node: &str, name: &str) -> Why {
-    if seen.live().any(|claim| claim.owner.as_str() == node) {
+fn explain_other_founder(seen: &Observed, id: &str, name: &str) -> Why {
+    if seen.live().any(|claim| claim.owner.as_str() == id) {
         let detail = format!("{name} is creating the cluster in this database");
         let next = "continues when that cluster serves, or when that machine gives up";
         return Why::new(Rule::DatastoreFounder, detail, next);
@@ -201,9 +202,10 @@ pub(super) fn acquire_founding_right(seen: &Observed) -> Option<Plan> {
 /// The founder recorded in the database, if it is silent and an operator has allowed another founding. It
 /// then counts as permanently gone.
 fn find_gone_founder(seen: &Observed) -> Option<&str> {
-    let founder = &*seen.database.yes()?.founder.as_ref()?.node;
-    let live = seen.live().any(|claim| claim.owner.as_str() == founder);
-    (!live && seen.founding_allowed_on().is_some()).then_some(founder)
+    let database = seen.database.yes()?;
+    let founder_id = database.founder.as_ref()?.node.as_str();
+    let is_live = seen.live().any(|claim| claim.owner.as_str() == founder_id);
+    (!is_live && seen.founding_allowed_on().is_some()).then_some(founder_id)
 }
 
 /// Releases the right to create the cluster if this machine holds it, but neither has an attempt under way
@@ -329,7 +331,8 @@ pub(super) fn plan_start_from_database(
     if !is_database_ready || running {
         return None;
     }
-    let steps = [configure(certificate, Role::Server, None), Act::Start { role: Role::Server }];
+    let server_to_join = None;
+    let steps = [configure(certificate, Role::Server, server_to_join), Act::Start { role: Role::Server }];
     let detail = "no server serves now, and the whole cluster is in the database";
     let mut plan =
         acts(Phase::Joining, Why::new(Rule::K3sStarting, detail, "k3s starts from it"), steps, FAST_TICK);
@@ -366,13 +369,14 @@ pub(super) fn explain_no_serving_server(seen: &Observed) -> Option<Why> {
 
 /// The first reason to show while the database keeps k3s from serving.
 pub(super) fn find_blocker(seen: &Observed) -> Option<Why> {
+    if seen.k3s.api == Known::Yes(true) {
+        return None;
+    }
     match find_start_blocker(seen)? {
-        Blocker::Silent(why) | Blocker::Wrong(why) | Blocker::OtherFounder(why) | Blocker::Restored(why)
-            if seen.k3s.api != Known::Yes(true) =>
-        {
+        Blocker::Silent(why) | Blocker::Wrong(why) | Blocker::OtherFounder(why) | Blocker::Restored(why) => {
             Some(why)
         }
-        _ => None,
+        Blocker::NoFounder => None,
     }
 }
 

@@ -43,7 +43,8 @@ pub fn may_start(role: K3sRole, facts: &GateFacts, data_dir: &Path) -> Result<()
         (K3sRole::Agent, _) => check_agent(config, facts),
         (K3sRole::Server, Datastore::Database) => check_database_server(config, facts),
         (K3sRole::Server, Datastore::Etcd) => {
-            // An unknown fact may be either, so both values must allow the start.
+            // `wal` is etcd's write-ahead log, and the tombstone is the file that etcd leaves on a removed member.
+            // If it is unknown whether one of them exists, the start must be allowed both with and without it.
             for wal in possible_values(&facts.disk.wal) {
                 for tombstone in possible_values(&facts.disk.tombstone) {
                     check_etcd_server(config, facts, wal, tombstone)?;
@@ -68,7 +69,6 @@ pub fn may_start_watched(role: K3sRole, facts: &GateFacts) -> Result<(), Why> {
     let adoption = facts.ledger.yes().and_then(|ledger| ledger.adoption.as_ref());
     let may_be_sqlite = adoption.is_none_or(|adoption| adoption.sqlite);
     let disk = &facts.disk;
-    // `wal` is etcd's write-ahead log. The tombstone is the file that etcd leaves on a member that was removed.
     match (&disk.wal, &disk.sqlite) {
         // The migration to etcd broke off. k3s would treat the partial log as complete, and not copy again.
         (Known::Yes(()), Known::Yes(()) | Known::Unknown(_)) if may_be_sqlite => {
@@ -166,18 +166,15 @@ fn check_drop_ins(facts: &GateFacts, has_data: bool) -> Result<(), Why> {
     };
     for file in foreign.iter().filter(|file| file.kind == ForeignKind::ConfigDropIn) {
         let is_harmful = |key: &&String| !has_data || overrides_data(key);
-        if let Some(key) = file.keys.iter().find(is_harmful) {
-            if key == crate::k3s::facts::UNREADABLE {
-                let detail = format!("{} is not valid YAML", file.path.display());
-                return refuse(
-                    Rule::GateForeignConfig,
-                    detail,
-                    "correct it. To find the line: muster config check",
-                );
-            }
-            let detail = format!("{} sets {key}", file.path.display());
-            return refuse(Rule::GateForeignConfig, detail, "remove that key: muster alone decides it");
+        let Some(key) = file.keys.iter().find(is_harmful) else { continue };
+        // A file that cannot be parsed is listed with this placeholder as its key.
+        if key == crate::k3s::facts::UNREADABLE {
+            let detail = format!("{} is not valid YAML", file.path.display());
+            let next = "correct it. To find the line: muster config check";
+            return refuse(Rule::GateForeignConfig, detail, next);
         }
+        let detail = format!("{} sets {key}", file.path.display());
+        return refuse(Rule::GateForeignConfig, detail, "remove that key: muster alone decides it");
     }
     Ok(())
 }
@@ -271,7 +268,7 @@ fn check_database_server(config: &ConfigFile, facts: &GateFacts) -> Result<(), W
         );
     }
     match (&ledger.ca_hash, &facts.disk.ca) {
-        (Some(ca), Known::Yes(found)) if found != ca => refuse_other_cluster(ca, found)?,
+        (Some(ca), Known::Yes(found)) if found != ca => return refuse_other_cluster(ca, found),
         (None, _) if !ledger.may_run_provisional => return refuse_undecided(),
         _ => {}
     }

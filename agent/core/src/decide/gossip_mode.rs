@@ -33,8 +33,6 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
     if settings.token.cluster().is_none() {
         return false;
     }
-    let gossips_now = !seen.peers.is_polling;
-    let has_no_role = seen.record.data == Data::None;
     if always_gossips(&seen.record) {
         return true;
     }
@@ -43,18 +41,21 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
     if is_restore_pending && settings.role != WantedRole::Agent && settings.gives_vote(seen.node.address) {
         return true;
     }
-    let live = || seen.live();
+
+    let gossips_now = !seen.peers.is_polling;
+    let has_no_role = seen.record.data == Data::None;
     // In a large group, the waiting machines poll the few founders instead of all gossiping with each other.
     let awaits_founders =
         has_no_role && seen.record.certificate.is_none() && !settings.may_found(seen.node.address);
     if awaits_founders && !settings.listed_founders.is_empty() {
-        let hears_founder = || live().any(|claim| settings.gives_vote(claim.address));
+        let hears_founder = || seen.live().any(|claim| settings.gives_vote(claim.address));
         let may_founders_still_boot = seen.age(seen.watch.muster_started_at) < FOUNDER_BOOT_TIMEOUT;
         if may_founders_still_boot || (gossips_now && hears_founder()) {
             return false;
         }
     }
-    let hears_server = || live().any(|claim| claim.role == Role::Server);
+
+    let hears_server = || seen.live().any(|claim| claim.role == Role::Server);
     // If polls go unanswered, gossip until a server is found.
     let has_found_server = gossips_now && hears_server();
     if seen.peers.are_polls_unanswered && !has_found_server {
@@ -63,7 +64,7 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
     if settings.role == WantedRole::Agent {
         // A worker never starts to gossip here, and stops once it has found a server. A worker that is a load balancer
         // continues until the cluster has all its servers, because new servers are slow to notice a polling machine.
-        let servers = || live().filter(|claim| claim.role == Role::Server).count();
+        let servers = || seen.live().filter(|claim| claim.role == Role::Server).count();
         let awaits_servers = settings.is_balancer && servers() < settings.servers;
         return gossips_now && (!hears_server() || awaits_servers);
     }
@@ -73,31 +74,38 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
         return seen.peers.is_invited || (has_no_role && is_possible_founder);
     }
     // Keep gossiping until this machine has a role and has found a server. After that, only the best spares continue.
-    has_no_role || !hears_server() || ranks_among_gossiping_agents(seen, settings, live())
+    has_no_role || !hears_server() || is_among_best_spares(seen, settings)
+}
+
+struct Spare<'a> {
+    id: &'a NodeId,
+    zone: &'a str,
+    fitness: u8,
 }
 
 /// Whether this machine is one of the best spares. They are picked one at a time, by hardware class and by how few
 /// earlier picks their zone has. The lower ID breaks a tie.
-fn ranks_among_gossiping_agents<'a>(
-    seen: &'a Observed,
-    settings: &'a Settings,
-    live: impl Iterator<Item = &'a Claim>,
-) -> bool {
+fn is_among_best_spares(seen: &Observed, settings: &Settings) -> bool {
     let only_polls = |claim: &Claim| seen.peers.peers.get(&claim.owner).is_some_and(|peer| peer.is_polling);
-    let mut candidates: Vec<(&str, u8, &NodeId)> = live
+    let mut spares: Vec<Spare<'_>> = seen
+        .live()
         .filter(|claim| claim.role == Role::Agent && claim.may_become_server() && !only_polls(claim))
-        .map(|claim| (claim.zone.as_str(), claim.fitness.class, &claim.owner))
-        .chain([(seen.zone(settings), seen.node.fitness, &seen.node.id)])
+        .map(|claim| Spare { id: &claim.owner, zone: claim.zone.as_str(), fitness: claim.fitness.class })
         .collect();
-    let mut zones = Zones::default();
+    spares.push(Spare { id: &seen.node.id, zone: seen.zone(settings), fitness: seen.node.fitness });
+
+    let mut picked_zones = Zones::default();
     for _ in 0..MAX_GOSSIPING_SPARES {
-        let rank = |(zone, class, id): &(&str, u8, &'a NodeId)| (zones.rank(zone, *class), Reverse(*id));
-        let best = (0..candidates.len()).max_by_key(|index| rank(&candidates[*index]));
-        let Some((zone, _, id)) = best.map(|index| candidates.swap_remove(index)) else { return false };
-        if *id == seen.node.id {
+        let best_index = (0..spares.len()).max_by_key(|&index| {
+            let Spare { id, zone, fitness } = spares[index];
+            (picked_zones.rank(zone, fitness), Reverse(id))
+        });
+        let Some(best_index) = best_index else { return false };
+        let best = spares.swap_remove(best_index);
+        if *best.id == seen.node.id {
             return true;
         }
-        zones.add(zone);
+        picked_zones.add(best.zone);
     }
     false
 }

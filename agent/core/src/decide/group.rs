@@ -79,7 +79,9 @@ pub fn may_go(seen: &Observed) -> bool {
     let is_dispensable =
         has_left || features::is_cluster_stored_elsewhere(seen) || is_removed_with_no_server_left(seen);
 
-    is_dispensable && features::object_to_termination(seen, "it stays").is_none()
+    // Only the existence of an objection matters here, so the text of its consequence is never shown.
+    let consequence = "it stays";
+    is_dispensable && features::object_to_termination(seen, consequence).is_none()
 }
 
 /// Why this machine will not agree to its termination. Its group may then keep it, even after the lifecycle hook
@@ -106,9 +108,8 @@ fn find_arrival_blocker(seen: &Observed, settings: &Settings, plan: &Plan) -> Op
     // In the warm pool, the group stops a machine as soon as it has arrived. So it arrives only once the host is
     // prepared and k3s is downloaded, which is the slow part of joining.
     if waits_in_warm_pool(seen) {
-        return explain_unprepared_host(seen)
-            .or_else(|| explain_missing_binary(seen))
-            .map(|_| ArrivalBlocker::Membership);
+        let is_prepared = explain_unprepared_host(seen).is_none() && explain_missing_binary(seen).is_none();
+        return if is_prepared { None } else { Some(ArrivalBlocker::Membership) };
     }
     if plan.phase != Phase::Serving {
         return Some(ArrivalBlocker::Membership);

@@ -17,7 +17,7 @@ use super::plan::{Act, K3sWanted};
 use crate::feature::Guard;
 use crate::gossip::Role;
 use crate::ledger::{Data, Record, RecoveryStep};
-use crate::types::AdoptionStep::{Resuming, Reverting, Stopping, Switching, Trying, Watching};
+use crate::types::AdoptionStep::{self, Resuming, Reverting, Stopping, Switching, Trying, Watching};
 use crate::types::{Datastore, Known, NodeId, Switch, Unread};
 
 pub use crate::decide::heal::guard::{Question, Quorum, Refusal};
@@ -136,21 +136,12 @@ pub fn confirm_step(act: &Act, record: &Record, facts: &GuardFacts) -> Result<()
     if needs_later_start && let Some(file) = &facts.unreadable {
         return Err(Refusal::Unknown(file.clone()));
     }
-    // While Muster adopts an existing k3s, each stage allows only its own steps. `check_ledger(false)` refuses.
-    if let Some(step) = record.pending_adoption_step() {
-        return match (act, step) {
-            (Act::StopInTurn { role: Role::Server }, Switching(Switch::Service)) => may_restart(facts),
-            (Act::StopInTurn { .. }, Switching(Switch::Service))
-            | (Act::Stop { .. }, Switching(Switch::Datastore) | Stopping(_))
-            | (Act::Start { .. }, Trying(_) | Resuming)
-            | (Act::Adopt { .. }, Watching | Switching(_) | Reverting(_)) => Ok(()),
-            (Act::Feature(step), _) => check_ledger(step.declare().guard == Guard::None),
-            _ => check_ledger(false),
-        };
+    if let Some(stage) = record.pending_adoption_step() {
+        return check_during_adoption(act, stage, facts);
     }
     match act {
         // These steps belong to an adoption, and none is in progress.
-        Act::Adopt { .. } | Act::StopInTurn { .. } => check_ledger(false),
+        Act::Adopt { .. } | Act::StopInTurn { .. } => Err(ledger_refusal()),
         // These steps lose nothing.
         Act::PrepareHost | Act::FetchK3s | Act::Check { .. } | Act::AskMembers { .. } | Act::Seal { .. } => {
             Ok(())
@@ -220,43 +211,54 @@ pub fn confirm_step(act: &Act, record: &Record, facts: &GuardFacts) -> Result<()
         }
         // A restore deletes the remains of an earlier attempt, so no cluster may have been chosen yet.
         Act::Restore { backup, ballot, .. } => {
-            check_ledger(
-                record.certificate.is_none()
-                    && matches!(
-                        data,
-                        Data::Provisional { ballot: recorded_ballot, restores: Some(recorded) } if recorded_ballot.counter == *ballot && recorded == backup
-                    ),
-            )?;
+            let Data::Provisional { ballot: recorded_ballot, restores: Some(recorded_backup) } = data else {
+                return Err(ledger_refusal());
+            };
+            let is_recorded_attempt = recorded_ballot.counter == *ballot && recorded_backup == backup;
+            check_ledger(is_recorded_attempt && record.certificate.is_none())?;
             require_server_down(facts)
         }
         // Only one machine creates the cluster in a database. It takes that right before it configures k3s,
         // and releases it only without data.
         Act::HoldDatabase { .. } => check_ledger(record.is_new()),
         Act::FreeDatabase => check_ledger(record.proposal.is_none() && *data == Data::None),
-        Act::Halt => {
-            if facts.wrong_database {
-                Ok(())
-            } else {
-                Err(Refusal::no("the database is not known to be a wrong one"))
-            }
-        }
+        Act::Halt if facts.wrong_database => Ok(()),
+        Act::Halt => Err(Refusal::no("the database is not known to be a wrong one")),
         Act::RaiseDatabase => require_server_down(facts),
         Act::Discard { .. } => check_ledger(matches!(data, Data::Discarding { .. })),
+        // The new machine `by`, at `address`, needs the `name` of an old Node. `is_agent` says how it joins.
         Act::RemoveNode { name, address, by, seen_dead, is_agent } => {
             if !is_agent {
-                keep_requesters_node(name, *address, by, facts)?;
+                check_not_requesters_node(name, *address, by, facts)?;
             }
-            // `by` is the machine that needs the name. If it was a server and rejoins as an agent, its Node only loses
-            // its password and is not deleted, so the step need not wait for that Node's kubelet to fall silent.
+            // If that machine was a server and rejoins as an agent, its Node only loses its password and is not
+            // deleted, so the step need not wait for that Node's kubelet to fall silent.
             let is_demoted = *is_agent && facts.node.yes().is_some_and(|node| node.belongs_to(by));
             may_remove_node(name, *address, by, *seen_dead || is_demoted, facts)
         }
     }
 }
 
+/// While Muster adopts an existing k3s, each stage allows only its own steps.
+fn check_during_adoption(act: &Act, stage: AdoptionStep, facts: &GuardFacts) -> Result<(), Refusal> {
+    match (act, stage) {
+        (Act::StopInTurn { role: Role::Server }, Switching(Switch::Service)) => may_restart(facts),
+        (Act::StopInTurn { .. }, Switching(Switch::Service))
+        | (Act::Stop { .. }, Switching(Switch::Datastore) | Stopping(_))
+        | (Act::Start { .. }, Trying(_) | Resuming)
+        | (Act::Adopt { .. }, Watching | Switching(_) | Reverting(_)) => Ok(()),
+        (Act::Feature(step), _) => check_ledger(step.declare().guard == Guard::None),
+        _ => Err(ledger_refusal()),
+    }
+}
+
 /// Refuses the step unless the ledger allows it.
 fn check_ledger(allows: bool) -> Result<(), Refusal> {
-    if allows { Ok(()) } else { Err(Refusal::no("this machine's ledger does not say so")) }
+    if allows { Ok(()) } else { Err(ledger_refusal()) }
+}
+
+fn ledger_refusal() -> Refusal {
+    Refusal::no("this machine's ledger does not say so")
 }
 
 fn check_feature_guard(guard: &Guard, record: &Record, facts: &GuardFacts) -> Result<(), Refusal> {
@@ -272,8 +274,8 @@ fn check_feature_guard(guard: &Guard, record: &Record, facts: &GuardFacts) -> Re
             require_known(&facts.quorum, "the members of etcd").map(drop)
         }
         Guard::OnlyVoter => {
-            let is_last =
-                is_only_voter(&require_known(&facts.quorum, "the members of etcd")?.members, &facts.name);
+            let quorum = require_known(&facts.quorum, "the members of etcd")?;
+            let is_last = is_only_voter(&quorum.members, &facts.name);
             if is_last { Ok(()) } else { Err(Refusal::no("another server votes now")) }
         }
         Guard::Healer if facts.is_healer => Ok(()),
@@ -311,9 +313,12 @@ fn may_restart(facts: &GuardFacts) -> Result<(), Refusal> {
     }
     // But a restarting server still counts as a voter, so the others must be a majority of all. With one or two
     // voters that is impossible, so it is not required.
+    if voter_count <= 2 {
+        return Ok(());
+    }
     let other_live_voters = voters(&quorum.members)
         .filter(|voter| voter.node != facts.name && quorum.alive.contains(&voter.node));
-    if voter_count <= 2 { Ok(()) } else { require_majority(quorum, other_live_voters.count(), voter_count) }
+    require_majority(quorum, other_live_voters.count(), voter_count)
 }
 
 /// The stricter check for a drill or a reboot, which can wait: every other voter must be live, and they must be a
@@ -350,7 +355,12 @@ fn may_remove_old_node_of_own_name(facts: &GuardFacts) -> Result<(), Refusal> {
 /// Refuses to delete the Node of the very machine that asks for the name: a server that rejoins, or a promoted agent.
 /// Only its old etcd member blocks that join. The plan may not have known whose Node it is, because Muster lists a
 /// Node without k3s's server label only while an etcd member has its name.
-fn keep_requesters_node(name: &str, address: IpAddr, by: &NodeId, facts: &GuardFacts) -> Result<(), Refusal> {
+fn check_not_requesters_node(
+    name: &str,
+    address: IpAddr,
+    by: &NodeId,
+    facts: &GuardFacts,
+) -> Result<(), Refusal> {
     let has_etcd = facts.quorum.yes().is_some_and(|quorum| Datastore::of(&quorum.members) == Datastore::Etcd);
     let is_own = |node: &NodeSeen| node.belongs_to(by) || node.is_agent_node_at(address);
 

@@ -65,7 +65,8 @@ pub(super) fn decide(case: &Case<'_>) -> Option<RuleResult> {
 /// systemd restarts nothing in a shutdown, so locally that looks like a manual stop.
 pub(super) fn confirms_removal_in_shutdown(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
-    if !case.is_server() || !seen.k3s.stopped_by_hand || !seen.heal.requests.leave.as_ref()?.unattended {
+    let request = seen.heal.requests.leave.as_ref()?;
+    if !case.is_server() || !seen.k3s.stopped_by_hand || !request.unattended {
         return None;
     }
 
@@ -105,8 +106,10 @@ fn waits_for_a_server(case: &Case<'_>) -> Option<RuleResult> {
         return None;
     }
     let unanswered_for = seen.age(seen.heal.since.own_node_unreadable);
-    let time_left =
-        SERVER_ANSWER_TIMEOUT.checked_sub(unanswered_for).filter(|time_left| !time_left.is_zero())?;
+    if unanswered_for >= SERVER_ANSWER_TIMEOUT {
+        return None;
+    }
+    let time_left = SERVER_ANSWER_TIMEOUT - unanswered_for;
     let detail = format!("this agent leaves ({}), and no server answers for its Node", reason(case));
     let next =
         format!("it retries for {} s more; then it leaves without moving its pods", time_left.as_secs() + 1);
@@ -147,6 +150,7 @@ fn finishes_if_removed(case: &Case<'_>) -> Option<RuleResult> {
         if seen.find_join_server(case.certificate).is_none() || !seen.members_are_fresh {
             return None;
         }
+        // A list without any voter proves nothing.
         seen.members.yes().filter(|members| quorum::voters(members).next().is_some())?
     };
     if quorum::has_member(members, &seen.node.name) {
@@ -167,7 +171,8 @@ fn listed_elsewhere<'a>(case: &Case<'a>) -> Option<&'a MemberSeen> {
 /// Leaves at once after a change of address, because the member cannot come back. The cluster removes the member
 /// when this machine reports that it has no data.
 fn finishes_if_address_changed(case: &Case<'_>) -> Option<RuleResult> {
-    if listed_elsewhere(case)?.address? == case.seen.node.address {
+    let listed_address = listed_elsewhere(case)?.address?;
+    if listed_address == case.seen.node.address {
         return None;
     }
     discard(case, format!("this server leaves, and its address changed: {}", reason(case)))
@@ -176,8 +181,8 @@ fn finishes_if_address_changed(case: &Case<'_>) -> Option<RuleResult> {
 /// A server leaves through its own API, so k3s must start first. With only a note, the usual rules start k3s, and
 /// other servers may leave meanwhile.
 fn starts_k3s_first(case: &Case<'_>) -> Option<RuleResult> {
-    listed_elsewhere(case)?;
-    waits_to_leave(case, "k3s is started here first; its member is removed when it serves".to_owned())
+    let next = "k3s is started here first; its member is removed when it serves";
+    if listed_elsewhere(case).is_some() { waits_to_leave(case, next.to_owned()) } else { None }
 }
 
 fn waits_to_leave(case: &Case<'_>, next: String) -> Option<RuleResult> {
@@ -187,9 +192,10 @@ fn waits_to_leave(case: &Case<'_>, next: String) -> Option<RuleResult> {
 
 /// Waits while no member list can be read. k3s keeps running, because the quorum may need this member.
 fn waits_for_member_list(case: &Case<'_>) -> Option<RuleResult> {
-    let next = if case.seen.k3s.members.yes().is_some() {
+    if case.seen.k3s.members.yes().is_some() {
         return None;
-    } else if is_own_list_enough(case) {
+    }
+    let next = if is_own_list_enough(case) {
         "continues when k3s serves here. Or power the machine off: it is then replaced"
     } else if case.seen.find_join_server(case.certificate).is_none() {
         "continues when a running server can confirm whether this member was removed"
@@ -211,7 +217,8 @@ fn asks_whether_it_was_removed(case: &Case<'_>) -> Option<RuleResult> {
 
 /// Asks another server to confirm that this one is no member. Its own list is not enough, because it may be stale.
 fn confirms_absence_from_own_list(case: &Case<'_>) -> Option<RuleResult> {
-    if quorum::has_member(case.seen.k3s.members.yes()?, &case.seen.node.name) {
+    let own_list = case.seen.k3s.members.yes()?;
+    if quorum::has_member(own_list, &case.seen.node.name) {
         return None;
     }
     let ask =
@@ -229,16 +236,17 @@ fn stays_if_all_servers_leave(case: &Case<'_>) -> Option<RuleResult> {
     if is_deleting || !hand_over::is_unattended(seen) || has_staying_server {
         return None;
     }
-    RuleResult::note(super::group::find_objection(seen)?)
+    super::group::find_objection(seen).map(RuleResult::Note)
 }
 
 /// Waits while admission forbids leaving. Alerts the operator if the hazard is certain, and will not pass by itself.
 fn waits_for_admission(case: &Case<'_>) -> Option<RuleResult> {
     let seen = case.seen;
     let Refusal { hazard: cause, why } = admit_now(seen, leave_operation(seen)).err()?;
-    let needs_operator = [Hazard::Needed, Hazard::KeysDiffer, Hazard::Budget].contains(&cause)
-        && why.rule != Rule::LeavingWaits
-        && !hazard(seen, cause).is_unknown();
+    let is_lasting = matches!(cause, Hazard::Needed | Hazard::KeysDiffer | Hazard::Budget);
+    // Even such a hazard may report that it is only a wait, as when pods still have time to move.
+    let is_only_a_wait = why.rule == Rule::LeavingWaits;
+    let needs_operator = is_lasting && !is_only_a_wait && !hazard(seen, cause).is_unknown();
     if !needs_operator {
         return waits_to_leave(case, why.next.into_owned());
     }
@@ -257,7 +265,8 @@ fn resigns_its_vote(case: &Case<'_>) -> Option<RuleResult> {
     }
 
     let is_deleting = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
-    let next = if is_deleting && seen.heal.requests.leave.as_ref()?.unattended {
+    let request = seen.heal.requests.leave.as_ref()?;
+    let next = if is_deleting && request.unattended {
         // k3s's controller removes the member of a deleted Node, but needs a minute to fail over if it ran on a
         // server that has just left.
         "its member is removed, then k3s is stopped here"

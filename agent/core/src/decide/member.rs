@@ -48,17 +48,14 @@ const MEMBER: &[MemberRule] = &[
 
 pub(super) fn decide(case: &Case<'_>) -> Plan {
     let (plan, notes) = run_until_plan(MEMBER.iter().map(|rule| rule(case)));
-    let usual_plan = || {
-        let is_shutting_down = case.seen.serves() && case.seen.heal.since.departure.deadline.is_some();
-        if case.seen.is_ready(case.role) {
-            plan_while_ready(case, notes)
-        } else if is_shutting_down && !notes.is_empty() {
-            plan_during_shutdown(case, notes)
-        } else {
-            plan_while_not_ready(case, notes)
-        }
+    let is_shutting_down = case.seen.serves() && case.seen.heal.since.departure.deadline.is_some();
+    let mut plan = match plan {
+        Some(plan) => plan,
+        None if case.seen.is_ready(case.role) => plan_while_ready(case, notes),
+        // That plan has no reason of its own to show, so it needs a note, such as what the departure waits for.
+        None if is_shutting_down && !notes.is_empty() => plan_during_shutdown(case, notes),
+        None => plan_while_not_ready(case, notes),
     };
-    let mut plan = plan.unwrap_or_else(usual_plan);
     // Save the voters in any state, because a recovery needs that list if this server survives a lost quorum.
     if plan.commit.is_none() && case.is_server() {
         let with_voters = |voters| Box::new(Record { voters, ..Record::clone(&case.seen.record) });
@@ -151,6 +148,13 @@ fn plan_while_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     plan.acts.extend(heal::record_instance(seen));
     plan.why.extend(notes);
     plan.why.extend(database::find_warning(seen));
+    explain_unexpected_role(case, &mut plan);
+    plan
+}
+
+/// Adds the reasons why this machine does not have the role that the operator may expect.
+fn explain_unexpected_role(case: &Case<'_>, plan: &mut Plan) {
+    let Case { seen, settings, role, .. } = *case;
     if role == Role::Agent {
         plan.why.extend(give_up::explain_giving_up(seen));
     }
@@ -164,7 +168,6 @@ fn plan_while_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
             format!("role = \"server\", and the cluster has all of its {} servers", settings.servers);
         plan.why.push(Why::new(Rule::ServersFull, detail, "this node serves as an agent"));
     }
-    plan
 }
 
 /// Plans for a departing server whose Node is not Ready, because its kubelet shuts down. It may hold the Lease
@@ -192,7 +195,7 @@ fn save_proven_release(case: &Case<'_>) -> Option<Box<Record>> {
 const LOST_QUORUM_SYMPTOMS: [Rule; 3] = [Rule::K3sSlowDisk, Rule::K3sApiLate, Rule::K3sEtcdUnhealthy];
 
 fn plan_while_not_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
-    let Case { seen, settings, certificate, role } = *case;
+    let Case { seen, certificate, role, .. } = *case;
     let first_phase = if certificate.founder == seen.node.id { Phase::Founding } else { Phase::Joining };
     let phase = if seen.record.served { Phase::Degraded } else { first_phase };
     let mut steps = keep_k3s_running(case);
@@ -206,32 +209,41 @@ fn plan_while_not_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     heal::restart_if_node_deleted(seen, role, certificate, &mut plan);
     change::plan_release_rollback(seen, role, &mut plan);
     plan.acts.extend(change::plan_settings_rollback(seen, role));
-    // Report a lost quorum first, because it explains everything else.
+    put_causes_first(case, &mut plan);
+    plan.why.extend(notes);
+    change::expired::renew_certificates(case, &mut plan);
+    drain_while_waiting(seen, &mut plan);
+    plan
+}
+
+/// Puts the causes of not being ready before the plan's other reasons. A lost quorum comes first, because it explains
+/// everything else, and makes the plan `Degraded`.
+fn put_causes_first(case: &Case<'_>, plan: &mut Plan) {
+    let Case { seen, settings, certificate, role } = *case;
     let quorum_loss = match role {
         Role::Server => database::find_blocker(seen).or_else(|| heal::quorum_lost(seen)),
         Role::Agent => heal::report_lost_servers(seen, certificate, settings.servers),
         Role::Undecided | Role::Unknown => None,
     };
+    let mut faults: Vec<Why> = seen.k3s.reasons().collect();
     if quorum_loss.is_some() {
         plan.phase = Phase::Degraded;
+        faults.retain(|fault| !fault.has_any_rule(&LOST_QUORUM_SYMPTOMS));
     }
-    let earlier_reasons = std::mem::take(&mut plan.why);
-    // Do not list the symptoms of a lost quorum as causes.
-    let is_symptom = |why: &Why| quorum_loss.is_some() && why.has_any_rule(&LOST_QUORUM_SYMPTOMS);
-    let faults: Vec<Why> = seen.k3s.reasons().filter(|why| !is_symptom(why)).collect();
+
     let causes = quorum_loss.into_iter().chain(find_split(case)).chain(faults);
-    plan.why = causes.chain(earlier_reasons).chain(notes).collect();
-    change::expired::renew_certificates(case, &mut plan);
-    drain_while_waiting(seen, &mut plan);
-    plan
+    plan.why.splice(0..0, causes);
 }
 
 fn keep_k3s_running(case: &Case<'_>) -> Vec<Act> {
     let Case { seen, certificate, role, .. } = *case;
     let server = server::server_of_running_agent(seen, role)
         .or_else(|| server::choose_configured_server(seen, certificate));
-    let start = seen.is_stopped(role).then_some(Act::Start { role });
-    [configure(certificate, role, server), Act::Enable { role }].into_iter().chain(start).collect()
+    let mut steps = vec![configure(certificate, role, server), Act::Enable { role }];
+    if seen.is_stopped(role) {
+        steps.push(Act::Start { role });
+    }
+    steps
 }
 
 /// Gossips that there may be two clusters. Only a server that sees the split itself does so, because two servers
@@ -253,15 +265,16 @@ fn find_split(case: &Case<'_>) -> Option<Why> {
 /// Removes the Node of a machine that was reimaged and asks for its name.
 fn free_reimaged_name(case: &Case<'_>) -> Option<Act> {
     let Case { seen, certificate, .. } = *case;
-    let (members, nodes) = (seen.k3s.members.yes()?, seen.heal.nodes.yes()?);
     if !case.is_server() {
         return None;
     }
+    let members = seen.k3s.members.yes()?;
+    let nodes = seen.heal.nodes.yes()?;
     let (newcomer, seen_dead) = roles::find_reimaged_machine(seen)?;
     let has_etcd = seen.datastore() == Datastore::Etcd;
     let is_agent = newcomer.role == Role::Agent && !quorum::has_member(members, &newcomer.name);
-    // A newcomer may still use the Node, which then stays: healing removes only the old etcd member. In that case
-    // this step is needed only for an agent, to delete its old node password.
+    // If the newcomer still uses the old Node, the Node stays, and healing removes only the old etcd member. An agent
+    // needs this step even then: the step keeps that Node, but deletes its old node password.
     if has_etcd && !is_agent && nodes.iter().any(|node| node.is_kept_for(newcomer)) {
         return None;
     }
@@ -271,8 +284,10 @@ fn free_reimaged_name(case: &Case<'_>) -> Option<Act> {
     {
         return None;
     }
-    quorum::allows(members, &seen.live_voter_names(certificate), &MemberChange::RemoveDead(&newcomer.name))
-        .ok()?;
+    let live_voters = seen.live_voter_names(certificate);
+    if quorum::allows(members, &live_voters, &MemberChange::RemoveDead(&newcomer.name)).is_err() {
+        return None;
+    }
     let removal = Act::RemoveNode {
         name: newcomer.name.clone(),
         address: newcomer.address,

@@ -109,12 +109,19 @@ const FIRST: &[FirstRule] = &[
     // Data of an abandoned cluster is moved aside before any other cluster is considered.
     |seen, _, _| settled::moves_data_aside(seen),
     |seen, _, _| annul::move_orphaned_agent(seen).map(RuleResult::Plan),
-    |seen, settings, annulment| RuleResult::plan(annul::follow(seen, settings, annulment?)),
+    |seen, settings, annulment| {
+        let annulment = annulment?;
+        RuleResult::plan(annul::follow(seen, settings, annulment))
+    },
     |seen, settings, _| annul::plan_for_live_annulled_cluster(seen, settings).map(RuleResult::Plan),
     // Others have created the cluster.
     |seen, settings, _| trust::judge_reported_certificate(seen, settings).map(RuleResult::Plan),
     |seen, settings, _| settled::two_clusters(seen, settings),
-    |seen, settings, _| RuleResult::plan(join::decide(seen, settings, seen.record.certificate.as_ref()?)),
+    // This machine knows its cluster.
+    |seen, settings, _| {
+        let certificate = seen.record.certificate.as_ref()?;
+        RuleResult::plan(join::decide(seen, settings, certificate))
+    },
 ];
 
 pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
@@ -137,6 +144,23 @@ fn plan_for_other_tools_k3s(seen: &Observed, settings: &Settings, mut plan: Plan
 }
 
 fn plan_for_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
+    let mut plan = run_rules(seen, settings);
+    add_warnings(seen, settings, &mut plan);
+    redundant::record_redundancy(seen, &mut plan);
+    plan.role = role_of(&seen.record);
+
+    let feature_steps = features::plan(seen, settings, &mut plan);
+    keep_node_name(seen, &mut plan);
+    plan.eligible = plan.phase != Phase::Parked
+        && may_vote(seen, settings)
+        && join::give_up::find_server_obstacle(seen).is_none();
+    add_preparation_steps(seen, settings, &mut plan);
+    plan.acts.splice(0..0, feature_steps.into_iter().map(Act::Feature));
+    plan
+}
+
+/// The plan of the first rule that applies, with the reasons for any refused request.
+fn run_rules(seen: &Observed, settings: &Settings) -> Plan {
     let annulment = annul::judge(seen, settings);
     let accepted_annulment = annulment.as_ref().and_then(|checked| checked.as_ref().ok());
     let (plan, refused_requests) =
@@ -155,25 +179,28 @@ fn plan_for_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
     if let Some(next) = &plan.commit
         && let Err(why) = annul::check_discard(seen, settings, next)
     {
-        plan = waits(Phase::Degraded, why, WAITING_TICK);
+        return waits(Phase::Degraded, why, WAITING_TICK);
     }
-    loss::explain(seen, settings, &mut plan);
+    plan
+}
+
+/// Adds the warnings and advice that any plan may need.
+fn add_warnings(seen: &Observed, settings: &Settings, plan: &mut Plan) {
+    loss::explain(seen, settings, plan);
     plan.why.extend(precedence::warn(seen, settings));
-    firewall::explain(seen, &mut plan);
-    let stalled = progress::report_stall(seen, &plan);
-    plan.why.splice(0..0, stalled);
+    firewall::explain(seen, plan);
+    if let Some(stall) = progress::report_stall(seen, plan) {
+        plan.why.insert(0, stall);
+    }
     plan.why.extend(by_hand::stopped_elsewhere(seen));
     plan.why.extend(retired::warn_of_retired_token(seen));
-    redundant::record_redundancy(seen, &mut plan);
-    plan.why.extend(group::explain_wait(seen, settings, &plan));
+    let group_wait = group::explain_wait(seen, settings, plan);
+    plan.why.extend(group_wait);
     plan.why.extend(new_settings::report(seen, settings));
-    plan.role = role_of(&seen.record);
-    let steps = features::plan(seen, settings, &mut plan);
-    keep_node_name(seen, &mut plan);
-    plan.eligible = plan.phase != Phase::Parked
-        && may_vote(seen, settings)
-        && join::give_up::find_server_obstacle(seen).is_none();
-    // Prepare the host and the binary while peer discovery is still running.
+}
+
+/// Prepares the host and the k3s binary early, even while peer discovery is still running.
+fn add_preparation_steps(seen: &Observed, settings: &Settings, plan: &mut Plan) {
     let may_prepare = plan.commit.is_none() && plan.phase != Phase::Parked;
     if seen.host.is_check_due || (may_prepare && !seen.host.prepared) {
         plan.acts.insert(0, Act::PrepareHost);
@@ -183,13 +210,12 @@ fn plan_for_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
     if may_prepare && lacks_k3s && !needs_no_k3s {
         plan.acts.push(Act::FetchK3s);
     }
-    plan.acts.splice(0..0, steps.into_iter().map(Act::Feature));
-    plan
 }
 
 /// Saves the node name in the write that ends a membership. Until then k3s's configuration holds it.
 fn keep_node_name(seen: &Observed, plan: &mut Plan) {
-    if let Some(next) = plan.commit.as_mut().filter(|next| seen.record.is_member() && !next.is_member()) {
+    let Some(next) = &mut plan.commit else { return };
+    if seen.record.is_member() && !next.is_member() {
         next.node_name = Some(seen.node.name.clone());
     }
 }
@@ -206,25 +232,24 @@ fn remember_peers(seen: &Observed, plan: &mut Plan) {
     let is_voter = |id: &NodeId| {
         seen.is_voter(id).unwrap_or_else(|| saved_peers.get(id).is_some_and(|saved| saved.voter))
     };
-    let live_peers = || seen.peers.peers.values().filter(|peer| peer.live && !peer.is_polling);
+    let is_gossiping = |peer: &&Peer| peer.live && !peer.is_polling;
+    let live_peers = || seen.peers.peers.values().filter(is_gossiping).take(MAX_REMEMBERED_PEERS);
+
+    // A shortcut for the usual case, in which nothing has changed.
     let is_saved = |peer: &Peer| {
         let saved = saved_peers.get(&peer.claim.owner);
         saved.is_some_and(|saved| saved.name == peer.claim.name && saved.address == peer.gossip_address)
     };
-    let has_same_vote = |(id, saved): (&NodeId, &RememberedPeer)| saved.voter == is_voter(id);
-    if live_peers().take(MAX_REMEMBERED_PEERS).all(is_saved) && saved_peers.iter().all(has_same_vote) {
+    if live_peers().all(is_saved) && saved_peers.iter().all(|(id, saved)| saved.voter == is_voter(id)) {
         return;
     }
-    let to_entry = |peer: &Peer| {
-        let claim = &peer.claim;
-        let voter = is_voter(&claim.owner);
-        (
-            claim.owner.clone(),
-            RememberedPeer { name: claim.name.clone(), address: peer.gossip_address, voter },
-        )
-    };
-    let mut peers: BTreeMap<NodeId, RememberedPeer> =
-        live_peers().take(MAX_REMEMBERED_PEERS).map(to_entry).collect();
+
+    let mut peers: BTreeMap<NodeId, RememberedPeer> = BTreeMap::new();
+    for peer in live_peers() {
+        let id = &peer.claim.owner;
+        let name = peer.claim.name.clone();
+        peers.insert(id.clone(), RememberedPeer { name, address: peer.gossip_address, voter: is_voter(id) });
+    }
     for (id, peer) in saved_peers {
         // Always keep a saved voter. Keep another saved peer if there is room, and no newer identity has its address.
         let superseded = peers.values().any(|newer| newer.address == peer.address);

@@ -147,14 +147,10 @@ pub fn list_due_checks(seen: &Observed, settings: &Settings) -> Option<DueChecks
     if find_conflict(seen, settings, &servers).is_some() {
         return None;
     }
+    let own_digests = own_compared_settings(seen, settings).digests;
+    let is_worker = false;
     let has_other_flags = |server: &Server<'_>| {
-        let is_worker = false;
-        list_differing_parts(
-            own_compared_settings(seen, settings).digests,
-            server.settings.digests,
-            is_worker,
-        )
-        .contains(&SERVER_CONFIG)
+        list_differing_parts(own_digests, server.settings.digests, is_worker).contains(&SERVER_CONFIG)
     };
     let has_own_password = settings.k3s.token.is_some() && seen.datastore() == Datastore::Etcd;
     let due = DueChecks {
@@ -163,7 +159,7 @@ pub fn list_due_checks(seen: &Observed, settings: &Settings) -> Option<DueChecks
         password: has_own_password.then_some(first.claim.address),
         database: settings.k3s.datastore.is_some(),
     };
-    Some(due).filter(|due| *due != DueChecks::default())
+    if due == DueChecks::default() { None } else { Some(due) }
 }
 
 /// Whether a machine reports itself ready although its rehearsals have had no result. Otherwise one that is too
@@ -177,8 +173,10 @@ pub fn gives_up_rehearsal(tries: u32, since_first: Duration) -> bool {
 pub(super) fn report(seen: &Observed, settings: &Settings) -> Option<Why> {
     if seen.serves() {
         let mut staying = seen.live_members().filter(|claim| !claim.is_departing());
-        return staying
-            .find_map(|claim| Some(describe(&claim.name, claim.unusable.as_ref()?).about(&claim.name)));
+        return staying.find_map(|claim| {
+            let unusable = claim.unusable.as_ref()?;
+            Some(describe(&claim.name, unusable).about(&claim.name))
+        });
     }
 
     match (judge(seen, settings), &seen.discovery.group.settings_check) {
@@ -253,16 +251,17 @@ fn list_comparable_servers(seen: &Observed) -> Vec<Server<'_>> {
 /// A conflict of this machine's settings with every server's, or of its `k3s.version` with their release. If only
 /// some servers conflict, the servers differ among themselves, and they report that on their own.
 fn find_conflict(seen: &Observed, settings: &Settings, servers: &[Server<'_>]) -> Option<Conflict> {
-    let conflict_with = |server: &Server<'_>| {
-        list_conflicts(own_compared_settings(seen, settings), server.settings, &settings.k3s.allow_change)
-            .into_iter()
-            .next()
-    };
-    let conflict_per_server: Option<Vec<Conflict>> = servers.iter().map(conflict_with).collect();
+    let own = own_compared_settings(seen, settings);
+    let conflicts_with =
+        |server: &Server<'_>| list_conflicts(own, server.settings, &settings.k3s.allow_change);
+    if let Some(first) = servers.first()
+        && servers.iter().all(|server| !conflicts_with(server).is_empty())
+    {
+        return conflicts_with(first).into_iter().next();
+    }
 
-    let release_conflict =
-        || find_release_conflict(&settings.k3s.version, find_servers_release_if_older(settings, servers)?);
-    conflict_per_server.and_then(|conflicts| conflicts.into_iter().next()).or_else(release_conflict)
+    let servers_release = find_servers_release_if_older(settings, servers)?;
+    find_release_conflict(&settings.k3s.version, servers_release)
 }
 
 /// The servers' newest release, if `k3s.version` is newer still.

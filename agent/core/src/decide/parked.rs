@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use super::observed::Observed;
-use super::plan::{Plan, STEADY_TICK, WAITING_TICK, commits, waits};
+use super::plan::{STEADY_TICK, WAITING_TICK, commits, waits};
 use super::rules::{MachineRule, RuleResult};
 use super::{retired, warnings};
 use crate::config::Settings;
@@ -18,8 +18,8 @@ use crate::types::{Phase, Rule, Why};
 /// How long a machine that polls instead of gossiping may still count as live after it has stopped.
 const POLLING_LIVENESS: Duration = Duration::from_secs(150);
 
-/// The ledger records each rollback of the disk, and a second real rollback would erase that record. So if the disk
-/// looks rolled back again within this time of a recorded rollback, a clone runs at the same address.
+/// If the disk looks rolled back again within this time of a rollback that the ledger records, a clone runs at the
+/// same address. It cannot be a second real rollback, because that would have erased the record.
 const ROLLBACK_INTERVAL_SECONDS: u64 = 600;
 
 /// The first matching rule decides. `continues_after_rollback` lets a member go on, so it must precede the two rules
@@ -99,7 +99,10 @@ fn is_behind_its_claims(seen: &Observed, _: &Settings) -> Option<RuleResult> {
 }
 
 fn has_a_twin(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    let detail = seen.peers.has_twin.then_some("another machine uses this machine's identity")?;
+    if !seen.peers.has_twin {
+        return None;
+    }
+    let detail = "another machine uses this machine's identity";
     let next = "a copy of this disk runs elsewhere; make the copy a new node: run muster reset there";
     parks(Why::new(Rule::IdentityCloned, detail, next), STEADY_TICK)
 }
@@ -146,16 +149,18 @@ fn name_is_taken(seen: &Observed, _: &Settings) -> Option<RuleResult> {
 
 /// Keeps a new machine out while another has its address, because a check of the CA there could reach either.
 fn address_is_shared(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    if seen.record.data == Data::None {
-        parks(warnings::warn_of_shared_address(seen)?, WAITING_TICK)
-    } else {
-        None
+    if seen.record.data != Data::None {
+        return None;
     }
+    let why = warnings::warn_of_shared_address(seen)?;
+    parks(why, WAITING_TICK)
 }
 
 fn host_is_unfit(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    let plan = waits(Phase::Parked, seen.host.blocks_all.first()?.clone(), WAITING_TICK);
-    RuleResult::plan(Plan { why: seen.host.blocks_all.clone(), ..plan })
+    let (first_problem, other_problems) = seen.host.blocks_all.split_first()?;
+    let mut plan = waits(Phase::Parked, first_problem.clone(), WAITING_TICK);
+    plan.why.extend_from_slice(other_problems);
+    RuleResult::plan(plan)
 }
 
 fn has_unrecorded_server_data(seen: &Observed, _: &Settings) -> Option<RuleResult> {

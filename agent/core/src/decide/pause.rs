@@ -26,46 +26,61 @@ impl PauseSeen {
 
 /// The newest order, and when this agent first saw it.
 #[derive(Debug, Default)]
-pub(super) struct PauseTimer(Option<(Pause, Instant)>);
+pub(super) struct PauseTimer {
+    order: Option<Pause>,
+    first_seen_at: Instant,
+}
 
 impl PauseTimer {
-    /// Finds the newest order among the request, the saved order and the servers' gossip, and the time that it has
-    /// left.
+    /// Remembers the newest order, and returns it with the time that it has left.
     pub(super) fn observe(
         &mut self,
         seen: &Observed,
         request: Option<&Pause>,
         now_unix: i64,
     ) -> Option<PauseSeen> {
-        let certificate = seen.record.certificate.as_ref()?;
-        fn gossiped_order(claim: &Claim) -> Option<&Pause> {
-            if claim.role == Role::Server { claim.restart.pause.as_deref() } else { None }
+        let mut order = self.find_newest_order(seen, request)?;
+        if self.order.as_ref().is_none_or(|previous| previous.rank() != order.rank()) {
+            self.first_seen_at = seen.now;
         }
-        // A server may be switched off right after the command, so silent ones count.
-        let gossiped_copies = seen.heard().filter_map(gossiped_order);
-        let own_copies = self.0.iter().map(|(order, _)| order).chain(&seen.record.pause).chain(request);
-        let copies = own_copies.map(|order| (order, true)).chain(gossiped_copies.map(|order| (order, false)));
-        // The newest order has the highest rank. Among its copies, prefer this machine's own, and an expired one first,
-        // because expiry is final. Among gossiped copies, prefer an unexpired one, because a peer's clock may be wrong.
-        let is_preferred_copy = |order: &Pause, is_own: bool| if is_own { order.over } else { !order.over };
-        let mut order = copies
-            .filter(|(order, _)| order.cluster == certificate.cluster_id)
-            .max_by_key(|&(order, is_own)| (order.rank(), is_own, is_preferred_copy(order, is_own)))?
-            .0
-            .clone();
-        let same_order_before = self.0.take().filter(|(previous, _)| previous.rank() == order.rank());
-        let first_seen_at = same_order_before.map_or(seen.now, |(_, at)| at);
+
         let left_by_clock = u64::try_from(order.until_unix.saturating_sub(now_unix)).unwrap_or(0);
-        let left_by_timer = order.seconds.saturating_sub(seen.age(first_seen_at).as_secs());
-        let left = left_by_clock.min(left_by_timer);
-        order.over |= left == 0;
+        let left_by_timer = order.seconds.saturating_sub(seen.age(self.first_seen_at).as_secs());
+        let seconds_left = if order.over { 0 } else { left_by_clock.min(left_by_timer) };
+        order.over = seconds_left == 0;
+        self.order = Some(order.clone());
+
         let keeps_pause_in_force = |claim: &&Claim| {
             gossiped_order(claim).is_some_and(|theirs| theirs.rank() == order.rank() && !theirs.over)
         };
         let kept_by = seen.live().filter(keeps_pause_in_force).map(|claim| claim.name.clone()).collect();
-        self.0 = Some((order.clone(), first_seen_at));
-        Some(PauseSeen { left: Duration::from_secs(if order.over { 0 } else { left }), order, kept_by })
+        Some(PauseSeen { left: Duration::from_secs(seconds_left), order, kept_by })
     }
+
+    /// The order with the highest rank. This machine's own copy of it is preferred to a gossiped one.
+    fn find_newest_order(&self, seen: &Observed, request: Option<&Pause>) -> Option<Pause> {
+        let cluster = &seen.record.certificate.as_ref()?.cluster_id;
+        let is_for_cluster = |order: &&Pause| order.cluster == *cluster;
+
+        // Among this machine's copies of an order, an expired one wins, because expiry is final.
+        let own_copies = [self.order.as_ref(), seen.record.pause.as_ref(), request].into_iter().flatten();
+        let own = own_copies.filter(is_for_cluster).max_by_key(|&order| (order.rank(), order.over));
+
+        // Among gossiped copies, an unexpired one wins, because a peer's clock may be wrong. Silent servers count,
+        // too, because a server may be switched off right after the command.
+        let gossiped_copies = seen.heard().filter_map(gossiped_order);
+        let gossiped =
+            gossiped_copies.filter(is_for_cluster).max_by_key(|&order| (order.rank(), !order.over));
+
+        match (own, gossiped) {
+            (Some(own), Some(gossiped)) if gossiped.rank() > own.rank() => Some(gossiped.clone()),
+            _ => own.or(gossiped).cloned(),
+        }
+    }
+}
+
+fn gossiped_order(claim: &Claim) -> Option<&Pause> {
+    if claim.role == Role::Server { claim.restart.pause.as_deref() } else { None }
 }
 
 impl Observed {

@@ -11,8 +11,8 @@ use crate::types::{Instant, Limit, Phase, Rule, Why};
 
 const FAILURES_BEFORE_BACKOFF: u32 = 3;
 /// The first backoff. It doubles with each further failure.
-const FIRST_PAUSE: Duration = Duration::from_secs(15);
-const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+const FIRST_BACKOFF: Duration = Duration::from_secs(15);
+const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// The slowest automatic remedy is the removal of a stuck etcd learner. This is twice as long as that takes.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
@@ -20,14 +20,19 @@ const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 /// Backs off before the next attempt to join, after several failed. Each failure moves k3s's data aside (discards it).
 pub(super) fn plan_join_backoff(seen: &Observed) -> Option<Plan> {
     let failed = seen.watch.failed_joins;
-    let doublings = failed.checked_sub(FAILURES_BEFORE_BACKOFF)?;
-    let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(doublings)).min(LONGEST_PAUSE);
-    if seen.age(seen.watch.discarded_at) >= pause {
+    if failed < FAILURES_BEFORE_BACKOFF {
+        return None;
+    }
+    let doublings = failed - FAILURES_BEFORE_BACKOFF;
+    let backoff = FIRST_BACKOFF.saturating_mul(2_u32.saturating_pow(doublings)).min(MAX_BACKOFF);
+    if seen.age(seen.watch.discarded_at) >= backoff {
         return None;
     }
     let detail = format!("this machine has moved its data aside {failed} times without becoming Ready");
-    let next =
-        format!("it pauses for {} s before the next attempt. For the cause: muster log -v", pause.as_secs());
+    let next = format!(
+        "it pauses for {} s before the next attempt. For the cause: muster log -v",
+        backoff.as_secs()
+    );
     Some(waits(Phase::Joining, Why::new(Rule::NoProgress, detail, next), STEADY_TICK))
 }
 
@@ -72,7 +77,8 @@ impl Waits {
     ) -> Option<Why> {
         reasons.into_iter().find_map(|why| {
             let (rule, limit) = find_limit(why)?;
-            let waited = seen.age(*self.0.get(&(rule, why.machine.clone()))?);
+            let since = self.0.get(&(rule, why.machine.clone()))?;
+            let waited = seen.age(*since);
             (waited >= duration_of(limit, settings)).then(|| escalate_to_operator(why, waited))
         })
     }
@@ -83,11 +89,11 @@ impl Waits {
         if plan.phase == Phase::Parked || plan.why.iter().any(|why| why.rule == Rule::NoProgress) {
             return;
         }
-        let overdue = self.find_overdue(seen, settings, &plan.why);
+        let Some(escalation) = self.find_overdue(seen, settings, &plan.why) else { return };
 
         // On a machine that serves, the first reason must remain the one that says so.
         let place = if plan.phase == Phase::Serving { plan.why.len() } else { 0 };
-        plan.why.splice(place..place, overdue);
+        plan.why.insert(place, escalation);
     }
 }
 

@@ -13,7 +13,7 @@ use super::heal::{
     HealSeen, LeaseHolder, NodeSeen, Order, OwnSeen, Reach, Requests, RestartSeen, RestoreSeen,
 };
 use super::pause::PauseTimer;
-use super::since::{Departures, Since, TerminatedPollers, Watcher};
+use super::since::{Departures, Since, TerminatedPollers, Watcher, track_since};
 use super::{AnnulRequest, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Observed, database};
 use crate::config::Settings;
 use crate::database::DatabaseSeen;
@@ -145,10 +145,9 @@ pub struct Memory {
 
 impl Memory {
     pub fn new(now: Instant) -> Self {
-        let (since, trial, settings_trial) = Default::default();
         Self {
             watcher: Watcher::new(now),
-            since,
+            since: Since::default(),
             departures: Departures::default(),
             terminated: TerminatedPollers::default(),
             store_read_since: None,
@@ -156,8 +155,8 @@ impl Memory {
             adoption_step_since: now,
             pause: PauseTimer::default(),
             stalls: StallTimer::default(),
-            trial,
-            settings_trial,
+            trial: Trial::default(),
+            settings_trial: SettingsTrial::default(),
             settings_version: 0,
             features: Arc::default(),
             waits: super::Waits::default(),
@@ -184,7 +183,7 @@ impl Memory {
         }
     }
 
-    /// Adds ages and verdicts to the readings.
+    /// Updates the timers and trials, and returns the readings with their ages and verdicts.
     pub fn observe(&mut self, readings: Readings, settings: &Settings) -> Observed {
         let Readings { now, record, mut peers, k3s, discovery, mut heal, .. } = readings;
         // Correct gossip's view for the machines that are known to be terminated or gone.
@@ -216,44 +215,26 @@ impl Memory {
         if settings.k3s.datastore.is_some() {
             database::complete_observation(&mut seen);
         }
-        let is_store_readable = seen.permission.store.yes().is_some();
-        self.store_read_since = is_store_readable.then(|| self.store_read_since.unwrap_or(now));
+        track_since(&mut self.store_read_since, now, seen.permission.store.yes().is_some());
         seen.watch.store_read_since = self.store_read_since;
         if self.adoption_step != seen.record.pending_adoption_step() {
             self.adoption_step = seen.record.pending_adoption_step();
             self.adoption_step_since = now;
         }
         heal.adoption.since = self.adoption_step_since;
+
         let trial = heal.trial.take();
         let pause = self.pause.observe(&seen, heal.requests.pause.as_ref(), heal.now_unix);
         *Arc::make_mut(&mut seen.heal) = HealSeen { pause, ..heal.interpret(&seen) };
         self.add_features(&mut seen, readings.features);
-
-        // The healing facts are taken out of `seen`, so that they can be changed while the rest is borrowed.
-        let mut heal = std::mem::take(Arc::make_mut(&mut seen.heal));
-        heal.restart.settings.runs_failed_settings |= seen.condition.revision.must_restart_now;
-        if let Some(trial) = trial {
-            self.trial.observe(&seen, &heal, trial.kubelet_release.as_deref());
-            if let Some((check, saved)) = trial.check {
-                self.unsaved_workloads = self.trial.record_check(check, saved);
-            }
-            heal.restart.health = self.trial.health(now);
-            if self.settings_version != trial.settings_version {
-                self.settings_version = trial.settings_version;
-                self.settings_trial = SettingsTrial::default();
-            }
-            self.settings_verdict =
-                self.settings_trial.observe(&seen, &heal.restart, trial.untested_settings);
-            heal.restart.settings.trial_started_at = self.settings_trial.began();
+        if seen.condition.revision.must_restart_now {
+            Arc::make_mut(&mut seen.heal).restart.settings.runs_failed_settings = true;
         }
-        // The number of servers depends on the healing facts, and their ages depend on that number.
-        *Arc::make_mut(&mut seen.heal) = heal;
-        let servers = super::count_wanted_servers(&seen, settings);
-        let mut heal = std::mem::take(Arc::make_mut(&mut seen.heal));
+        if let Some(trial) = trial {
+            self.advance_trials(&mut seen, trial);
+        }
+        self.add_healing_ages(&mut seen, settings);
 
-        self.since.update(&seen, &mut heal, servers, settings.healing.grace);
-        heal.departed = self.departures.announce(&seen, &heal);
-        *Arc::make_mut(&mut seen.heal) = heal;
         // Forget this machine's own drain once pods may return, because it is then no longer empty.
         if !seen.needs_own_drain() {
             Arc::make_mut(&mut seen.heal).drained.take_if(|name| *name == seen.node.name);
@@ -264,6 +245,38 @@ impl Memory {
         let stalled = self.stalls.observe(&seen);
         Arc::make_mut(&mut seen.heal).restart.stalled = stalled;
         seen
+    }
+
+    /// Advances the health checks that follow a restart of k3s, and adds their state to `seen`.
+    fn advance_trials(&mut self, seen: &mut Observed, reading: TrialReading) {
+        // The healing facts are taken out of `seen`, so that they can be changed while the rest is borrowed.
+        let mut heal = std::mem::take(Arc::make_mut(&mut seen.heal));
+
+        self.trial.observe(seen, &heal, reading.kubelet_release.as_deref());
+        if let Some((check, saved_workloads)) = reading.check {
+            self.unsaved_workloads = self.trial.record_check(check, saved_workloads);
+        }
+        heal.restart.health = self.trial.health(seen.now);
+
+        if self.settings_version != reading.settings_version {
+            self.settings_version = reading.settings_version;
+            self.settings_trial = SettingsTrial::default();
+        }
+        self.settings_verdict = self.settings_trial.observe(seen, &heal.restart, reading.untested_settings);
+        heal.restart.settings.trial_started_at = self.settings_trial.began();
+
+        *Arc::make_mut(&mut seen.heal) = heal;
+    }
+
+    /// Updates healing's timers, and adds them to `seen`, with the verdicts on the servers and the departed machines.
+    fn add_healing_ages(&mut self, seen: &mut Observed, settings: &Settings) {
+        // This count reads the healing facts, so it must come before they are taken out of `seen`.
+        let wanted_servers = super::count_wanted_servers(seen, settings);
+        let mut heal = std::mem::take(Arc::make_mut(&mut seen.heal));
+
+        self.since.update(seen, &mut heal, wanted_servers, settings.healing.grace);
+        heal.departed = self.departures.announce(seen, &heal);
+        *Arc::make_mut(&mut seen.heal) = heal;
     }
 }
 
@@ -283,15 +296,15 @@ impl HealReadings {
         }
         let is_member = seen.record.is_member_server();
         let (log_end, is_voter_in_log) = self.log_end_and_vote;
-        let marked = match self.node.as_ref() {
+        let node_identity = match self.node.as_ref() {
             // `Absent` would mean that the Node lacks Muster's identity, so a missing Node is `Unknown`.
             Known::Absent => Known::unknown("this node's Node", "there is none"),
             node => node.and_then(|node| {
                 node.identity.as_ref().and_then(|text| text.parse().ok()).map_or(Known::Absent, Known::Yes)
             }),
         };
-        // A spare ignores an order to become a server unless an admission policy keeps agents from forging it. But
-        // servers before 0.8 install no policy, and replacing them would then never produce a server that does.
+        // A spare ignores an order to become a server unless an admission policy keeps agents from forging it. Servers
+        // before 0.8 install no such policy, so their orders are obeyed anyway. Otherwise they could never be replaced.
         let order = if self.has_unprotected_promotion && seen.view().servers_predate(Version::V0_8) {
             Some(Order::Server)
         } else {
@@ -316,7 +329,7 @@ impl HealReadings {
                 order,
                 instance: self.node.yes().and_then(|node| node.instance.clone()),
                 node: self.node.map(|_| ()),
-                node_identity: marked,
+                node_identity,
                 log: if is_member { log_end } else { None },
                 revision: self.revision,
                 votes_by_log: is_voter_in_log && !is_member,

@@ -21,11 +21,13 @@ pub(super) fn explain_missing_binary(seen: &Observed) -> Option<Why> {
         Binary::Fetching { progress } => Why::new(Rule::FetchingK3s, progress.clone(), "continues by itself"),
         Binary::Failed { cause, .. } => {
             let advice = if seen.record.role().is_some() {
-                "if muster upgrade asked for the wrong release: muster upgrade --cancel. Otherwise correct k3s.version or"
+                "if muster upgrade asked for the wrong release: muster upgrade --cancel. Otherwise correct \
+                 k3s.version or k3s.sources"
             } else {
-                "set k3s.version in muster.toml to the release that is there, or that the servers run; or correct"
+                "set k3s.version in muster.toml to the release that is there, or that the servers run; or \
+                 correct k3s.sources"
             };
-            let next_step = format!("{advice} k3s.sources. Every source is tried again by itself");
+            let next_step = format!("{advice}. Every source is tried again by itself");
             Why::new(Rule::K3sUnavailable, cause.clone(), next_step)
         }
     })
@@ -33,10 +35,10 @@ pub(super) fn explain_missing_binary(seen: &Observed) -> Option<Why> {
 
 /// The plan that waits until the host is prepared and the k3s binary is installed. `None` once both are.
 pub(super) fn plan_wait_for_prerequisites(seen: &Observed) -> Option<Plan> {
-    match explain_unprepared_host(seen) {
-        Some(why) => Some(waits(Phase::Preparing, why, FAST_TICK)),
-        None => Some(waits(Phase::Preparing, explain_missing_binary(seen)?, WAITING_TICK)),
+    if let Some(why) = explain_unprepared_host(seen) {
+        return Some(waits(Phase::Preparing, why, FAST_TICK));
     }
+    explain_missing_binary(seen).map(|why| waits(Phase::Preparing, why, WAITING_TICK))
 }
 
 /// The status of a starting k3s, with the first sign of readiness that is still missing.
@@ -51,26 +53,34 @@ pub(super) fn explain_k3s_start(seen: &Observed, role: Role) -> Why {
     if !seen.runs(role) {
         return Why::new(Rule::K3sStarting, "k3s is not running yet", next_step);
     }
-    let missing = match (role, seen.datastore()) {
-        (Role::Server, Datastore::Etcd) if k3s.voter.is_unknown() => "its etcd does not answer yet",
-        (Role::Server, Datastore::Etcd) if !k3s.votes() => {
-            if seen.record.served {
-                "its etcd member does not vote at the moment"
-            } else {
-                "its etcd member does not vote yet"
-            }
-        }
-        (Role::Server, _) if k3s.api != Known::Yes(true) => "its API is not ready yet",
-        _ => "its Kubernetes node is not Ready yet",
-    };
-    // This server has served before, but has not voted for longer than a start takes. If no other does, quorum is lost.
-    let has_stopped_voting = seen.record.served && seen.is_voteless();
-    let nobody_votes = has_stopped_voting && !seen.other_servers().any(Claim::votes);
-    let quorum_advice =
-        "no server is known to vote. If it lasts: docs/recovery.md#enough-servers-and-no-quorum";
+
+    let missing = describe_missing_sign(seen, role);
     let detail = match k3s.not_ready.as_deref().filter(|reason| !reason.is_empty()) {
         Some(reason) => Cow::Owned(format!("{missing} (the kubelet reports: {reason})")),
         None => Cow::Borrowed(missing),
     };
-    Why::new(Rule::K3sStarting, detail, if nobody_votes { quorum_advice } else { next_step })
+
+    // This server has served before, but has not voted for longer than a start takes. If no other does, quorum is lost.
+    let has_stopped_voting = seen.record.served && seen.is_voteless();
+    if has_stopped_voting && !seen.other_servers().any(Claim::votes) {
+        let advice = "no server is known to vote. If it lasts: docs/recovery.md#enough-servers-and-no-quorum";
+        return Why::new(Rule::K3sStarting, detail, advice);
+    }
+    Why::new(Rule::K3sStarting, detail, next_step)
+}
+
+fn describe_missing_sign(seen: &Observed, role: Role) -> &'static str {
+    let k3s = &seen.k3s;
+    let has_etcd = role == Role::Server && seen.datastore() == Datastore::Etcd;
+    if has_etcd && k3s.voter.is_unknown() {
+        "its etcd does not answer yet"
+    } else if has_etcd && !k3s.votes() && seen.record.served {
+        "its etcd member does not vote at the moment"
+    } else if has_etcd && !k3s.votes() {
+        "its etcd member does not vote yet"
+    } else if role == Role::Server && k3s.api != Known::Yes(true) {
+        "its API is not ready yet"
+    } else {
+        "its Kubernetes node is not Ready yet"
+    }
 }

@@ -65,8 +65,10 @@ fn find_leave_blocker(seen: &Observed, settings: &Settings) -> Option<Blocker> {
     if seen.k3s.stopped_by_hand {
         return None;
     }
-    let case = Case { seen, settings, certificate: seen.record.certificate.as_ref()?, role };
-    let RuleResult::Note(why) = leaves::decide(&case)? else { return None };
+    let certificate = seen.record.certificate.as_ref()?;
+    let case = Case { seen, settings, certificate, role };
+    // A plan means that the leave proceeds, and a note that it waits.
+    let Some(RuleResult::Note(why)) = leaves::decide(&case) else { return None };
 
     // Blame a hazard of the admission table only if it is known to be present, and not if it could not be read.
     let blocker = match admit_now(seen, leave_operation(seen)) {

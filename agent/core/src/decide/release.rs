@@ -88,83 +88,124 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Binar
         return BinaryGoal::Install(release.to_owned());
     }
 
-    let knows_cluster = record.certificate.is_some();
-    // A joining server may still have its image's release. Ignore it if an established server is live, or two
-    // joining servers would keep each other on that release.
-    let is_established = |claim: &Claim| claim.phase != Phase::Joining || claim.votes();
-    let live_servers = || peers.live().filter(|claim| claim.role == Role::Server);
-    let counts_joining_servers = record.is_member() || !live_servers().any(is_established);
-    let server_releases: Vec<String> = live_servers()
-        .filter(|claim| knows_cluster && (counts_joining_servers || is_established(claim)))
-        .filter_map(|claim| claim.k3s_version.clone())
-        .collect();
-    let data_role = match &record.data {
-        Data::None | Data::Discarding { .. } if knows_cluster => DataRole::Joins,
-        Data::None | Data::Discarding { .. } => DataRole::New,
-        Data::Joining { .. } | Data::Member { role: Role::Agent, .. } => DataRole::Follows,
-        Data::Provisional { .. } | Data::Recovering { .. } | Data::Member { .. } => DataRole::Server,
-    };
+    let server_releases = list_server_releases(record, peers);
     if matches!(record.data, Data::Joining { role: Role::Agent, .. })
         && let Some(release) = find_older_release(here, &server_releases, peers)
     {
         return BinaryGoal::Install(release.to_owned());
     }
-    // The operator's requests are numbered. A failure under an earlier request halts nothing.
-    let request_number = record.wanted_upgrade_number();
+
+    let data_role = match &record.data {
+        Data::None | Data::Discarding { .. } if record.certificate.is_some() => DataRole::Joins,
+        Data::None | Data::Discarding { .. } => DataRole::New,
+        Data::Joining { .. } | Data::Member { role: Role::Agent, .. } => DataRole::Follows,
+        Data::Provisional { .. } | Data::Recovering { .. } | Data::Member { .. } => DataRole::Server,
+    };
     let follows_servers = data_role == DataRole::Follows;
-    let own_failure = find_own_halted_upgrade(record, peers).map(|halted| {
-        let etcd_minor = peers.live().filter_map(|claim| claim.restart.etcd).max();
-        // `record.ran` is the last release that worked here.
-        let rollback_release = record.ran.as_deref().filter(|ran| match data_role {
-            DataRole::Follows => Release::parse(ran) <= Release::parse(&halted.release),
-            _ => may_roll_back(ran, &halted.release, server_releases.iter().cloned(), etcd_minor),
-        });
-        Halted { failed_on: here.node, release: &halted.release, rollback_release, cause: &halted.cause }
-    });
-    let find_peers_failure = || {
-        let own_release = here.running.or(here.installed);
-        live_servers().find_map(|claim| {
-            if follows_servers {
-                // A server's claim names the agent on which the server's release has failed.
-                let agent = claim.restart.agents_wait.as_ref().filter(|agent| agent.halted)?;
-                let release = claim.k3s_version.as_deref().filter(|release| Some(*release) != own_release)?;
-                return Some(Halted {
-                    failed_on: &agent.name,
-                    release,
-                    rollback_release: own_release,
-                    cause: "",
-                });
-            }
-            let halted = claim.restart.halted.as_ref().filter(|halted| halted.number >= request_number)?;
-            Some(Halted {
-                failed_on: &claim.name,
-                release: &halted.release,
-                rollback_release: own_release,
-                cause: &halted.cause,
-            })
-        })
+    let halted = if follows_servers {
+        find_halt_for_agent(here, record, peers, &server_releases)
+    } else {
+        find_halt_for_server(here, record, peers, &server_releases)
     };
     // An agent upgrades only once every server has reported its release. A joining server cannot wait for that,
     // because its etcd must not be older than the cluster's.
     let waits_for_reports = follows_servers && !record.is_joining_server();
+    let unreported_server =
+        if waits_for_reports { find_unreported_server(here.known_servers, peers) } else { None };
+
     choose_goal(&ReleaseFacts {
         version: here.version,
         is_version_configured: here.is_version_configured,
         installed: here.installed,
         data_role,
         server_releases: &server_releases,
-        unreported_server: if waits_for_reports {
-            find_unreported_server(here.known_servers, peers)
-        } else {
-            None
-        },
+        unreported_server,
         wanted: record.wanted_upgrade().map(|wanted| &*wanted.release),
-        // An agent ignores its own failure once no server has that release, or it would hide a newer failure.
-        halted: own_failure
-            .filter(|failure| {
-                !follows_servers || server_releases.iter().any(|release| release == failure.release)
-            })
-            .or_else(find_peers_failure),
+        halted,
+    })
+}
+
+fn live_servers(peers: &PeerView) -> impl Iterator<Item = &Claim> {
+    peers.live().filter(|claim| claim.role == Role::Server)
+}
+
+/// The releases that the live servers report; none before a cluster is known.
+fn list_server_releases(record: &Record, peers: &PeerView) -> Vec<String> {
+    if record.certificate.is_none() {
+        return Vec::new();
+    }
+    // A joining server may still have its image's release. A machine that is no member yet ignores that release if an
+    // established server is live, or two joining servers would keep each other on it.
+    let is_established = |claim: &Claim| claim.phase != Phase::Joining || claim.votes();
+    let counts_joining_servers = record.is_member() || !live_servers(peers).any(is_established);
+    live_servers(peers)
+        .filter(|claim| counts_joining_servers || is_established(claim))
+        .filter_map(|claim| claim.k3s_version.clone())
+        .collect()
+}
+
+/// The release that has failed here, or else on another agent.
+fn find_halt_for_agent<'a>(
+    here: &OwnRelease<'a>,
+    record: &'a Record,
+    peers: &'a PeerView,
+    server_releases: &[String],
+) -> Option<Halted<'a>> {
+    // An agent ignores its own failure once no server has that release, or it would hide a newer failure.
+    if let Some(halted) = find_own_halted_upgrade(record, peers)
+        && server_releases.contains(&halted.release)
+    {
+        let last_good_release = record.ran.as_deref();
+        let rollback_release =
+            last_good_release.filter(|good| Release::parse(good) <= Release::parse(&halted.release));
+        return Some(Halted {
+            failed_on: here.node,
+            release: &halted.release,
+            rollback_release,
+            cause: &halted.cause,
+        });
+    }
+
+    // A server's claim names the agent on which the server's release has failed.
+    let own_release = here.running.or(here.installed);
+    live_servers(peers).find_map(|claim| {
+        let agent = claim.restart.agents_wait.as_ref().filter(|agent| agent.halted)?;
+        let release = claim.k3s_version.as_deref().filter(|release| Some(*release) != own_release)?;
+        Some(Halted { failed_on: &agent.name, release, rollback_release: own_release, cause: "" })
+    })
+}
+
+/// The release that has failed here, or else on another server.
+fn find_halt_for_server<'a>(
+    here: &OwnRelease<'a>,
+    record: &'a Record,
+    peers: &'a PeerView,
+    server_releases: &[String],
+) -> Option<Halted<'a>> {
+    if let Some(halted) = find_own_halted_upgrade(record, peers) {
+        let etcd_minor = peers.live().filter_map(|claim| claim.restart.etcd).max();
+        let last_good_release = record.ran.as_deref();
+        let rollback_release = last_good_release
+            .filter(|good| may_roll_back(good, &halted.release, server_releases.iter().cloned(), etcd_minor));
+        return Some(Halted {
+            failed_on: here.node,
+            release: &halted.release,
+            rollback_release,
+            cause: &halted.cause,
+        });
+    }
+
+    // The operator's requests are numbered. A failure under an earlier request halts nothing.
+    let request_number = record.wanted_upgrade_number();
+    let rollback_release = here.running.or(here.installed);
+    live_servers(peers).find_map(|claim| {
+        let halted = claim.restart.halted.as_ref().filter(|halted| halted.number >= request_number)?;
+        Some(Halted {
+            failed_on: &claim.name,
+            release: &halted.release,
+            rollback_release,
+            cause: &halted.cause,
+        })
     })
 }
 
@@ -194,8 +235,8 @@ pub fn find_upgrade_request<'a>(record: &'a Record, peers: &'a PeerView) -> Opti
     if record.is_member_server() {
         return record.wanted_upgrade();
     }
-    let servers =
-        peers.live_in(&record.certificate.as_ref()?.cluster_id).filter(|claim| claim.role == Role::Server);
+    let certificate = record.certificate.as_ref()?;
+    let servers = peers.live_in(&certificate.cluster_id).filter(|claim| claim.role == Role::Server);
     servers.filter_map(|claim| claim.restart.wanted.as_ref()).chain(record.wanted_upgrade()).max()
 }
 
@@ -225,14 +266,18 @@ pub fn find_upcoming_release<'a>(
     record: &'a Record,
     peers: &'a PeerView,
 ) -> Option<&'a str> {
-    let runs = Release::parse(own.running.as_deref()?);
+    let running = own.running.as_deref()?;
+    let certificate = record.certificate.as_ref()?;
     let is_agent = matches!(record.data, Data::Member { role: Role::Agent, .. });
-    let servers = peers
-        .live_in(&record.certificate.as_ref()?.cluster_id)
-        .filter(|claim| is_agent && claim.role == Role::Server);
-    let of_servers =
-        || servers.filter_map(|claim| claim.next_release()).max_by_key(|release| Release::parse(release));
-    own.staged.as_deref().or_else(of_servers).filter(|release| Release::parse(release) > runs)
+    let upcoming = match own.staged.as_deref() {
+        Some(staged) => staged,
+        None if is_agent => {
+            let servers = peers.live_in(&certificate.cluster_id).filter(|claim| claim.role == Role::Server);
+            servers.filter_map(|claim| claim.next_release()).max_by_key(|release| Release::parse(release))?
+        }
+        None => return None,
+    };
+    (Release::parse(upcoming) > Release::parse(running)).then_some(upcoming)
 }
 
 fn find_newest_requested<'a>(facts: &ReleaseFacts<'a>) -> Option<&'a str> {
@@ -271,11 +316,10 @@ fn choose_for_agent(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
     if Release::parse(newest) <= own_release {
         return BinaryGoal::Keep(None);
     }
-    let unreported = facts
-        .unreported_server
-        .as_ref()
-        .map(|server| format!("{server} has not reported which k3s it runs, or is unhealthy with it"));
-    let reason = unreported.unwrap_or_else(|| format!("a server still has {lowest}"));
+    let reason = match &facts.unreported_server {
+        Some(server) => format!("{server} has not reported which k3s it runs, or is unhealthy with it"),
+        None => format!("a server still has {lowest}"),
+    };
     let next = "an agent must not be newer than the servers: it follows by itself when all of them run it";
     BinaryGoal::Keep(Some(Why::new(Rule::K3sUpgradeWaits, format!("{newest} is wanted, and {reason}"), next)))
 }
@@ -320,7 +364,7 @@ fn choose_for_server(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
 /// binary on disk, which may be newer. `known_servers` are the servers that the local k3s load balancer knows; if it is
 /// empty, only the servers in gossip are checked.
 pub fn find_unreported_server(known_servers: &[IpAddr], peers: &PeerView) -> Option<String> {
-    let servers = || peers.live().filter(|claim| claim.role == Role::Server);
+    let servers = || live_servers(peers);
     if let Some(address) =
         known_servers.iter().find(|address| servers().all(|claim| claim.address != **address))
     {
@@ -342,11 +386,13 @@ fn find_older_release<'a>(
     peers: &'a PeerView,
 ) -> Option<&'a str> {
     let lowest = server_releases.iter().min_by_key(|release| Release::parse(release))?;
-    let is_ahead = here.installed.is_some_and(|own| Release::parse(own) > Release::parse(lowest));
-
     let is_server_missing = server_releases.len() < here.wanted_servers;
-    let silent_release = if is_server_missing { find_silent_servers_release(lowest, peers) } else { None };
-    silent_release.or(is_ahead.then_some(lowest))
+    if is_server_missing && let Some(release) = find_silent_servers_release(lowest, peers) {
+        return Some(release);
+    }
+
+    let is_ahead = here.installed.is_some_and(|own| Release::parse(own) > Release::parse(lowest));
+    is_ahead.then_some(lowest.as_str())
 }
 
 /// The release of an unreachable server, if it is one upgrade behind `lowest`. That server's API may still serve.

@@ -49,20 +49,16 @@ pub(super) fn plan_parking_for_retired_token(seen: &Observed, settings: &Setting
     let shares_token = |claim: &Claim| claim.token.uses.as_ref().is_none_or(|id| *id == settings.token_id());
     let is_reported =
         seen.peers.is_token_retired || seen.live().any(|claim| claim.token.retired && shares_token(claim));
-    if !is_reported && record.retired_token.is_none() {
+    let is_saved = record.retired_token.as_ref().is_some_and(|saved| *saved == settings.token_id());
+    if !is_reported && !is_saved {
         return None;
     }
-    let token_id = settings.token_id();
-    let is_saved = record.retired_token.as_ref() == Some(&token_id);
+
     let why = explain(seen, "It creates no cluster");
     if is_saved {
         return Some(waits(Phase::Parked, why, STEADY_TICK));
     }
-    if !is_reported {
-        // The ledger's finding is about an earlier token.
-        return None;
-    }
-    let next = Record { retired_token: Some(token_id), ..Record::clone(record) };
+    let next = Record { retired_token: Some(settings.token_id()), ..Record::clone(record) };
     Some(commits(Phase::Parked, why, next))
 }
 
@@ -73,9 +69,10 @@ pub(crate) fn is_token_retired(seen: &Observed, settings: &Settings) -> bool {
 
 /// The warning about a retired token on a machine that knows its cluster, where it blocks nothing.
 pub(super) fn warn_of_retired_token(seen: &Observed) -> Option<Why> {
-    let should_warn = seen.peers.is_token_retired && seen.record.certificate.is_some();
-    should_warn
-        .then(|| explain(seen, "The machines with the new token ignore its messages; k3s keeps running"))
+    if !seen.peers.is_token_retired || seen.record.certificate.is_none() {
+        return None;
+    }
+    Some(explain(seen, "The machines with the new token ignore its messages; k3s keeps running"))
 }
 
 /// Whether this server serves and a majority of servers use its token. The majority keeps a single machine that

@@ -25,7 +25,7 @@ pub struct Attempt {
     pub failure: Option<String>,
     state: State,
     /// The backoff after this attempt.
-    pause: Duration,
+    backoff: Duration,
 }
 
 impl Attempt {
@@ -37,7 +37,7 @@ impl Attempt {
     pub fn may_retry(&self, now: Instant) -> bool {
         match self.state {
             State::Running => false,
-            State::Ended { at } => now >= at + self.pause,
+            State::Ended { at } => now >= at + self.backoff,
         }
     }
 }
@@ -71,7 +71,7 @@ impl Retries {
     pub fn record_job(&mut self, step: FeatureStep) {
         let attempt = match self.forget(&step) {
             Some(earlier) => Attempt { step, state: State::Running, ..earlier },
-            None => Attempt { step, state: State::Running, failure: None, pause: Duration::ZERO },
+            None => Attempt { step, state: State::Running, failure: None, backoff: Duration::ZERO },
         };
         self.attempts.push(attempt);
     }
@@ -94,17 +94,17 @@ impl Retries {
         };
         let earlier = self.forget(step);
         let was_job = earlier.as_ref().is_some_and(Attempt::is_running);
-        let last_pause = earlier.map_or(Duration::ZERO, |earlier| earlier.pause);
+        let last_backoff = earlier.map_or(Duration::ZERO, |earlier| earlier.backoff);
 
-        let pause = match step.declare().retry {
-            // Only this kind pauses after a success, too.
-            Retry::AtMostEvery(pause) => pause,
+        let backoff = match step.declare().retry {
+            // Only this kind backs off after a success, too.
+            Retry::AtMostEvery(period) => period,
             _ if failure.is_none() => return,
             // A failed job backs off even with `NextTick`, because its end causes a tick at once.
             Retry::NextTick if !was_job => return,
-            Retry::NextTick | Retry::BackOff => (2 * last_pause).clamp(FIRST_BACKOFF, MAX_BACKOFF),
-            Retry::After(pause) => pause,
+            Retry::NextTick | Retry::BackOff => (2 * last_backoff).clamp(FIRST_BACKOFF, MAX_BACKOFF),
+            Retry::After(period) => period,
         };
-        self.attempts.push(Attempt { step: step.clone(), failure, state: State::Ended { at: now }, pause });
+        self.attempts.push(Attempt { step: step.clone(), failure, state: State::Ended { at: now }, backoff });
     }
 }

@@ -78,12 +78,14 @@ pub(super) fn has_same_revision_as(seen: View<'_>, other: &Claim) -> bool {
 /// trial, because k3s is briefly ready even if its kubelet then rejects an argument. Agents go last.
 pub fn explain_wait_for_server(seen: View<'_>, role: Role) -> Option<Cow<'static, str>> {
     let rolling_stamp = own_stamp(seen).filter(|stamp| stamp.stage == Stage::Rolling)?;
-    let is_behind = |revision_claim: &RevisionClaim| match revision_claim.progress {
-        _ if revision_claim.stamp.as_ref() != Some(rolling_stamp) => true,
-        Progress::Applied => false,
-        // A server that waits for its turn holds back only agents, or all servers would wait for each other.
-        Progress::Waiting => role != Role::Server,
-        _ => true,
+    let is_behind = |revision: &RevisionClaim| {
+        let is_done = match revision.progress {
+            Progress::Applied => true,
+            // A server that waits for its turn holds back only agents, or all servers would wait for each other.
+            Progress::Waiting => role == Role::Server,
+            _ => false,
+        };
+        revision.stamp.as_ref() != Some(rolling_stamp) || !is_done
     };
     let server = seen.other_servers().find(|claim| revision_of(claim).is_some_and(is_behind))?;
     Some(format!("waits until {} is healthy with revision {}", server.name, rolling_stamp.number).into())

@@ -67,34 +67,27 @@ impl Suppliers {
     /// `has_discovery` says whether this machine has any means of finding a cluster.
     pub fn find(own_id: &NodeId, record: &Record, peers: &PeerView, has_discovery: bool) -> Self {
         let is_server = record.is_member_server();
-        // A peer that polls instead of gossiping may have only a worker token, so its claim to be a server is ignored.
-        let is_our_server = |peer: &&Peer| {
-            let is_ours =
-                record.certificate.as_ref().is_some_and(|ours| peer.claim.is_in_cluster(&ours.cluster_id));
-            peer.live && !peer.is_polling && peer.claim.role == Role::Server && is_ours
-        };
-        let live_servers = || peers.peers.values().filter(is_our_server);
+        let live_servers = list_live_servers(record, peers);
 
-        let to_supplier = |peer: &Peer| {
+        let mut servers = Vec::new();
+        for peer in &live_servers {
             let claim = &peer.claim;
+            let Some(shares) = claim.shares.as_deref() else { continue };
             // A server accepts files only from the voters in its ledger.
-            let is_trusted = !is_server || record.peers.get(&claim.owner).is_some_and(|known| known.voter);
-            if !is_trusted {
-                return None;
+            let is_voter = record.peers.get(&claim.owner).is_some_and(|known| known.voter);
+            if is_server && !is_voter {
+                continue;
             }
-
-            Some(Supplier {
-                shares: claim.shares.as_deref()?.clone(),
+            servers.push(Supplier {
                 name: claim.name.clone(),
                 address: peer.gossip_address,
+                shares: shares.clone(),
                 downloads_first: !is_server || claim.owner < *own_id,
-            })
-        };
-        let servers: Vec<Supplier> = live_servers().filter_map(to_supplier).collect();
+            });
+        }
 
-        let is_seeking_cluster =
-            has_discovery && record.data == Data::None && live_servers().next().is_none();
-        let listening_time = if is_server && !servers.is_empty() {
+        let is_seeking_cluster = has_discovery && record.data == Data::None && live_servers.is_empty();
+        let offer_timeout = if is_server && !servers.is_empty() {
             ANNOUNCEMENT_TIME
         } else if is_seeking_cluster {
             let has_heard_of_cluster = peers.live().any(|claim| claim.certificate.is_some());
@@ -102,7 +95,7 @@ impl Suppliers {
         } else {
             Duration::ZERO
         };
-        Self { servers, offer_timeout: listening_time }
+        Self { servers, offer_timeout }
     }
 
     pub fn choose_supply(&self, need: &Need<'_>, waited: Duration) -> Supply {
@@ -116,18 +109,18 @@ impl Suppliers {
         let release = need.release;
         let is_awaited =
             |server: &&Supplier| server.downloads_first && server.shares.fetches.as_deref() == Some(release);
-        match self.servers.iter().find(is_awaited) {
-            Some(server) => Supply::Wait(format!("waits for {}, which downloads k3s {release}", server.name)),
-            None if waited < self.offer_timeout => {
-                Supply::Wait(format!("looks for a server with k3s {release}"))
-            }
-            None => Supply::OwnSources,
+        if let Some(server) = self.servers.iter().find(is_awaited) {
+            return Supply::Wait(format!("waits for {}, which downloads k3s {release}", server.name));
         }
+        if waited < self.offer_timeout {
+            return Supply::Wait(format!("looks for a server with k3s {release}"));
+        }
+        Supply::OwnSources
     }
 
     /// The servers that offer this file, with its checksum. `None` if they report different checksums.
     fn find_offer(&self, need: &Need<'_>, name: &str) -> Option<Offer> {
-        let mut common_checksum = None;
+        let mut common_checksum: Option<&str> = None;
         let mut from = Vec::new();
 
         for Supplier { shares, address, .. } in &self.servers {
@@ -137,12 +130,15 @@ impl Suppliers {
             if has_other_binary {
                 continue;
             }
-            if *common_checksum.get_or_insert(sum) != sum {
+            if common_checksum.is_some_and(|common| common != sum) {
                 return None;
             }
+            common_checksum = Some(sum);
             from.push(*address);
         }
-        Some(Offer { name: name.to_owned(), sha256: Sha256::parse(common_checksum?)?, from })
+
+        let sha256 = common_checksum.and_then(Sha256::parse)?;
+        Some(Offer { name: name.to_owned(), sha256, from })
     }
 
     /// Whether a server offers a file of this release that none offered `before`.
@@ -152,6 +148,16 @@ impl Suppliers {
             file.release == release && before.servers.iter().all(|old| !old.shares.files.contains(file))
         })
     }
+}
+
+/// The live servers of this machine's cluster.
+fn list_live_servers<'a>(record: &Record, peers: &'a PeerView) -> Vec<&'a Peer> {
+    let Some(certificate) = &record.certificate else { return Vec::new() };
+    // A peer that polls instead of gossiping may have only a worker token, so its claim to be a server is ignored.
+    let is_server = |peer: &Peer| !peer.is_polling && peer.claim.role == Role::Server;
+
+    let live_peers = peers.peers.values().filter(|peer| peer.live);
+    live_peers.filter(|peer| is_server(peer) && peer.claim.is_in_cluster(&certificate.cluster_id)).collect()
 }
 
 #[cfg(test)]

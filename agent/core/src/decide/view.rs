@@ -33,6 +33,16 @@ const REMOVAL_FAULTS: [Rule; 6] = [
 /// longer than a start takes.
 const VOTELESS_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How suitable a server is to admit a newcomer. The fields count in this order, and the greatest value wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct JoinServerRank<'a> {
+    /// This matters while k3s's passwords change, because k3s cannot go back to an older one.
+    has_new_password: bool,
+    is_staying: bool,
+    is_founder: bool,
+    lowest_id: Reverse<&'a NodeId>,
+}
+
 /// Queries about other machines.
 impl Observed {
     /// Every peer's latest claim, and whether the peer is live.
@@ -84,8 +94,8 @@ impl Observed {
         recovery_number(theirs) > recovery_number(own) && !self.has_server_data_to_lose()
     }
 
-    /// Whether this machine may join through this peer. `muster fold --into SERVER` moves it to that server's
-    /// cluster, so it then joins only through that server, unless that server is now an agent or is itself joining.
+    /// Whether this machine may join through this peer. After `muster fold --into SERVER`, only that server is
+    /// allowed. The restriction ends if that server has become an agent, or is itself joining.
     pub(super) fn may_join_through(&self, claim: &Claim) -> bool {
         let Some(fold) = &self.record.fold else { return true };
         let no_longer_serves = |peer: &Claim| peer.role == Role::Agent || peer.phase == Phase::Joining;
@@ -93,8 +103,7 @@ impl Observed {
             || self.live().any(|peer| peer.address == fold.address && no_longer_serves(peer))
     }
 
-    /// A server of the cluster that can admit a newcomer, preferably the founder. While k3s's passwords
-    /// change, a server with the new password comes first, because k3s cannot go back to an older one.
+    /// The most suitable server of the cluster that can admit a newcomer.
     pub(super) fn find_join_server<'a>(&'a self, certificate: &Certificate) -> Option<&'a Claim> {
         self.live()
             .filter(|claim| {
@@ -103,20 +112,22 @@ impl Observed {
                     && self.knows_current_recovery(claim)
             })
             .filter(|claim| self.may_join_through(claim))
-            .max_by_key(|claim| {
-                (
-                    has_new_password(self, claim),
-                    !claim.is_departing(),
-                    claim.owner == certificate.founder,
-                    Reverse(&claim.owner),
-                )
+            .max_by_key(|claim| JoinServerRank {
+                has_new_password: has_new_password(self, claim),
+                is_staying: !claim.is_departing(),
+                is_founder: claim.owner == certificate.founder,
+                lowest_id: Reverse(&claim.owner),
             })
     }
 
-    /// Names of the cluster's live servers, including this one if it votes.
+    /// Names of the cluster's live voters, including this server if it votes.
     pub(super) fn live_voter_names(&self, certificate: &Certificate) -> BTreeSet<String> {
-        let others = self.live_in(certificate).filter(|claim| claim.votes()).map(|claim| &claim.name);
-        others.chain(self.k3s.votes().then_some(&self.node.name)).cloned().collect()
+        let others = self.live_in(certificate).filter(|claim| claim.votes());
+        let mut names: BTreeSet<String> = others.map(|claim| claim.name.clone()).collect();
+        if self.k3s.votes() {
+            names.insert(self.node.name.clone());
+        }
+        names
     }
 
     /// Whether the other live voters keep the quorum of these members while this server is away.
@@ -136,13 +147,21 @@ impl Observed {
         if self.k3s.votes() || self.datastore() == Datastore::Database {
             return None;
         }
-        match record.data {
-            Data::Joining { role: Role::Server, .. } => Some(NoVote::Joining),
-            _ if !record.is_member_server() => None,
-            _ if self.has_tombstone() => Some(NoVote::Removed),
-            _ if self.lacks_server_data() => Some(NoVote::DataMissing),
-            _ if self.k3s.damage.is_read_only => Some(NoVote::ReadOnly),
-            _ => super::damage::describe_etcd_damage(self).map(|_| NoVote::Damaged),
+        if record.is_joining_server() {
+            return Some(NoVote::Joining);
+        }
+        if !record.is_member_server() {
+            return None;
+        }
+
+        if self.has_tombstone() {
+            Some(NoVote::Removed)
+        } else if self.lacks_server_data() {
+            Some(NoVote::DataMissing)
+        } else if self.k3s.damage.is_read_only {
+            Some(NoVote::ReadOnly)
+        } else {
+            super::damage::describe_etcd_damage(self).map(|_| NoVote::Damaged)
         }
     }
 
@@ -274,7 +293,7 @@ impl Observed {
         self.k3s.server_data.is_absent() || self.heal.own.wal.is_absent()
     }
 
-    /// A joining machine counts as having none until k3s has written a server's data.
+    /// Whether this machine has no data of a cluster. A joining machine has none until k3s has written a server's data.
     pub(super) fn has_no_cluster_data(&self) -> bool {
         match self.record.data {
             Data::None => true,
@@ -292,7 +311,7 @@ impl Observed {
     /// not always log a removal: an etcd that learns of it during its start may exit silently, and k3s then waits
     /// forever.
     pub(super) fn is_voteless(&self) -> bool {
-        // This applies while joining, too: its etcd has run, so it was added and may have been removed since.
+        // A joining server counts, too. The timer starts only once etcd has a log, so it was added as a member.
         self.record.role() == Some(Role::Server) && self.age(self.watch.voteless_since) >= VOTELESS_TIMEOUT
     }
 

@@ -1,5 +1,7 @@
-//! The voting members of this server's etcd. Without a quorum etcd cannot list them, so they come from the list in
-//! the ledger, completed from the peers' claims.
+//! The voting members of this server's etcd.
+//!
+//! Without a quorum etcd cannot list them, so they come from the list that was last saved in the ledger. That list
+//! lacks a server that became a voter just before the quorum was lost. The peers' claims reveal such servers.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -9,11 +11,12 @@ use std::time::Duration;
 use super::observed::Observed;
 use crate::gossip::{Claim, Role};
 use crate::types::recovery::recovery_number;
-use crate::types::{Datastore, Known};
+use crate::types::{Datastore, Instant, Known};
 
-/// How long etcd must have been without a quorum here before Muster suspects a voter that the ledger lacks. It is
-/// also how close in time that voter's failure and the loss of the quorum must be.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// The ledger's list is completed only after the quorum has been lost for this long.
+const MIN_OUTAGE: Duration = Duration::from_secs(60);
+/// A server that fell silent this close in time to the loss of the quorum is taken for its cause, and so for a voter.
+const SAME_FAILURE_WINDOW: Duration = Duration::from_secs(60);
 
 impl Observed {
     /// The voters, with their addresses. The status, the advice and a recovery all judge a quorum by this list.
@@ -22,43 +25,54 @@ impl Observed {
         if voters.is_empty() {
             return voters;
         }
+        let Some(certificate) = &self.record.certificate else { return voters };
+        let Some(quorum_lost_at) = find_lasting_quorum_loss(self) else { return voters };
 
-        for claim in list_unrecorded_voters(self) {
-            voters.to_mut().entry(claim.name.clone()).or_insert(claim.address);
+        for (peer, is_live) in self.claims_in_cluster(certificate) {
+            let was_voter = if is_live {
+                has_begun_new_recovery(self, peer)
+            } else {
+                died_at_quorum_loss(self, peer, quorum_lost_at)
+            };
+            if was_voter {
+                voters.to_mut().entry(peer.name.clone()).or_insert(peer.address);
+            }
         }
         voters
     }
 }
 
-/// The voters that the ledger may lack. A server can become a voter and then fail before this machine saves the new
-/// list. Two kinds of peer are taken for such voters: a server that became unreachable at about the time at which
-/// this machine's etcd stopped voting, and a live server that has stopped its etcd to begin a recovery.
-fn list_unrecorded_voters(seen: &Observed) -> impl Iterator<Item = &Claim> {
-    let lacks_vote = seen.k3s.voter == Known::Yes(false) && seen.datastore() == Datastore::Etcd;
-    let vote_lost_at = seen.watch.stalled_since.filter(|at| lacks_vote && seen.now >= *at + ELECTION_TIMEOUT);
+/// When this server's etcd lost its quorum, if that was at least `MIN_OUTAGE` ago.
+fn find_lasting_quorum_loss(seen: &Observed) -> Option<Instant> {
+    let lacks_quorum = seen.datastore() == Datastore::Etcd && seen.k3s.voter == Known::Yes(false);
+    if !lacks_quorum {
+        return None;
+    }
+
+    // The loss has no timer of its own. It ends the server's readiness, which starts the timer `stalled_since`.
+    let lost_at = seen.watch.stalled_since?;
+    (seen.now >= lost_at + MIN_OUTAGE).then_some(lost_at)
+}
+
+/// Whether the peer is rebuilding etcd from its own data, in a recovery that this machine has not recorded yet.
+fn has_begun_new_recovery(seen: &Observed, peer: &Claim) -> bool {
+    let own_recovery = recovery_number(seen.record.recovery.as_ref());
+    peer.is_recovering() && recovery_number(peer.recovery.as_ref()) > own_recovery
+}
+
+/// Whether the peer is a server that fell silent when the quorum was lost, and has not been replaced since.
+fn died_at_quorum_loss(seen: &Observed, peer: &Claim, quorum_lost_at: Instant) -> bool {
+    let knows_same_recovery =
+        recovery_number(peer.recovery.as_ref()) == recovery_number(seen.record.recovery.as_ref());
+    if peer.role != Role::Server || !knows_same_recovery {
+        return false;
+    }
     // Voters are matched by name. If a live server has taken a dead server's name, listing that name would count
     // the live server as a voter, and hide a lost quorum.
-    let has_successor = |claim: &Claim| {
-        seen.live().any(|live| live.name == claim.name && live.role == Role::Server && live.no_vote.is_none())
-    };
-    let known_recovery = recovery_number(seen.record.recovery.as_ref());
-    let began_newer_recovery = move |claim: &Claim| {
-        claim.is_recovering() && recovery_number(claim.recovery.as_ref()) > known_recovery
-    };
-    let died_at_vote_loss = move |claim: &Claim| {
-        let times = seen.silent_since(claim).zip(vote_lost_at);
-        let went_silent_then = times.is_some_and(|(silent, lost)| silent.abs_diff(lost) < ELECTION_TIMEOUT);
-        claim.role == Role::Server
-            && recovery_number(claim.recovery.as_ref()) == known_recovery
-            && went_silent_then
-            && !has_successor(claim)
-    };
+    if seen.has_live_voter_named(&peer.name) {
+        return false;
+    }
 
-    // No peer is suspected unless the vote is lost.
-    let certificate = if vote_lost_at.is_some() { seen.record.certificate.as_ref() } else { None };
-    let claims = certificate.into_iter().flat_map(|certificate| seen.claims_in_cluster(certificate));
-    claims.filter_map(move |(claim, live)| {
-        let is_unrecorded_voter = if live { began_newer_recovery(claim) } else { died_at_vote_loss(claim) };
-        is_unrecorded_voter.then_some(claim)
-    })
+    let Some(silent_since) = seen.silent_since(peer) else { return false };
+    silent_since.abs_diff(quorum_lost_at) < SAME_FAILURE_WINDOW
 }

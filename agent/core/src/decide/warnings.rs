@@ -13,29 +13,33 @@ pub fn of_machine(seen: &Observed) -> impl Iterator<Item = Why> {
     let few_pod_ranges = seen.heal.census.as_ref().and_then(|census| census.warn_of_few_ranges());
     ports
         .chain(warn_of_shared_address(seen))
-        .chain(unsupported_peers(seen))
+        .chain(warn_of_unsupported_peers(seen))
         .chain(few_pod_ranges)
         .chain(super::group::warn_of_failure(seen))
         .chain(start_hazards)
-        .chain(workloads_down(seen))
+        .chain(warn_of_broken_workloads(seen))
         .chain(super::damage::warn_of_failing_disk(seen))
 }
 
-fn unsupported_peers(seen: &Observed) -> Option<Why> {
+fn warn_of_unsupported_peers(seen: &Observed) -> Option<Why> {
     let mut names = Vec::new();
     for claim in seen.live() {
         if !is_supported(claim.muster_version.as_deref()) {
             names.push(claim.name.as_str());
         }
     }
-    (!names.is_empty()).then(|| explain_too_old(&format!("the Muster on {}", listed(&names))))
+    if names.is_empty() {
+        return None;
+    }
+    Some(explain_too_old(&format!("the Muster on {}", listed(&names))))
 }
 
-fn workloads_down(seen: &Observed) -> Option<Why> {
+fn warn_of_broken_workloads(seen: &Observed) -> Option<Why> {
     let (first, others) = seen.heal.restart.health.broken_workloads.split_first()?;
-    let more =
-        if others.is_empty() { String::new() } else { format!(", like {} more of the system", others.len()) };
-    let detail = format!("{first} has had no ready pod for more than 10 minutes{more}");
+    let mut detail = format!("{first} has had no ready pod for more than 10 minutes");
+    if !others.is_empty() {
+        detail += &format!(", like {} more of the system", others.len());
+    }
     Some(Why::new(Rule::WorkloadDown, detail, "repair or delete it. For the cause: kubectl get pods -A"))
 }
 

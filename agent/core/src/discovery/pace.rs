@@ -29,15 +29,20 @@ impl Pace {
 
 /// Longest pause that a source can ask for.
 const MAX_PAUSE: Duration = Duration::from_secs(600);
+/// A pause varies by this much either way, so that machines that start together do not ask together.
+const JITTER_PERCENT: u32 = 20;
 
-/// The pause after a request. Until enough peers are live (`settled`), it doubles with each of the `tries`. The
-/// random `seed` adds 20% of jitter, so that machines that start together do not ask together. The pause is never
-/// shorter than the source's `retry_after`, up to ten minutes.
+/// The pause after a request. Until enough peers are live (`settled`), it doubles with each of the `tries`. It is
+/// never shorter than the source's `retry_after`, up to `MAX_PAUSE`. `seed` is random.
 pub fn pause(pace: &Pace, tries: u32, settled: bool, retry_after: Option<Duration>, seed: u64) -> Duration {
-    let doubled = pace.first_pause.saturating_mul(1 << tries.min(16)).min(pace.longest_pause);
-    let base = if settled { pace.settled_pause } else { doubled };
-    let jittered = base.saturating_mul(80 + u32::try_from(seed % 41).unwrap_or(20)) / 100;
-    jittered.max(retry_after.unwrap_or_default().min(MAX_PAUSE))
+    let backoff = pace.first_pause.saturating_mul(1 << tries.min(16)).min(pace.longest_pause);
+    let base = if settled { pace.settled_pause } else { backoff };
+
+    let random_percent = (seed % u64::from(2 * JITTER_PERCENT + 1)) as u32;
+    let jittered = base.saturating_mul(100 - JITTER_PERCENT + random_percent) / 100;
+
+    let requested = retry_after.unwrap_or_default().min(MAX_PAUSE);
+    jittered.max(requested)
 }
 
 /// The pause between greetings while too few peers are known: half a second, doubled each time, up to ten
@@ -61,17 +66,18 @@ pub struct PeerCounts {
     pub servers: usize,
 }
 
-/// Whether to search for peers. A node searches if it is alone, sees too few machines to create a cluster, or
-/// sees no majority of the wanted servers or of the machines that were live within the last hour. So two
-/// halves that lost each other meet soon. Two complete groups that have never met do not search, and meet
-/// through the rare requests of `Pace::settled_pause`.
+/// Whether to search for peers. If a group splits, at least one half lacks a majority of the recently live machines,
+/// so it searches and the halves meet again soon. Two complete groups that have never met do not search. They meet
+/// only through the rare requests after `Pace::settled_pause`.
 pub fn is_seeking(counts: PeerCounts) -> bool {
     let reachable = counts.live + 1;
-    let majority = |of: usize| of / 2 + 1;
+    let recently_live = reachable + counts.lost;
+    let is_majority_of = |total: usize| reachable > total / 2;
     let is_single_node_cluster = counts.servers == 1 && counts.founders == 1;
-    let wanted = counts.founders.max(majority(counts.servers)).max(majority(reachable + counts.lost));
-    let minimum = if is_single_node_cluster { 1 } else { 2 };
-    reachable < wanted.max(minimum)
+
+    let is_alone = counts.live == 0 && !is_single_node_cluster;
+    let cannot_found = reachable < counts.founders;
+    is_alone || cannot_found || !is_majority_of(counts.servers) || !is_majority_of(recently_live)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use crate::config::{HealingMode, Settings};
 use crate::decide::new_settings::{self, Verdict};
 use crate::decide::{
-    Observed, Plan, adoption, change, is_token_retired, permission_claim, release, requested_backup,
+    Observed, Plan, adoption, change, damage, is_token_retired, permission_claim, release, requested_backup,
 };
 use crate::gossip::{Claim, Fitness, RestartClaim, Role, SharedFiles, TokenClaim, TrafficClaim, WantedRole};
 use crate::identity::IdentityHashes;
@@ -35,14 +35,10 @@ pub fn build_claim(
     record: &Record,
     extra: OwnFacts,
 ) -> Claim {
-    let value = |known: &Known<bool>| known.yes().copied();
     let role = claimed_role(record);
-    let in_cluster = record.role().is_some();
-    let is_server = in_cluster && role == Role::Server;
-    // Peers take any value of `ready` as a sign that this machine has begun to join. So send one as soon as k3s is
-    // configured to join, whatever is on the disk, because the founder's member list may already show this machine.
-    let has_begun_joining =
-        matches!(record.data, Data::Joining { .. }) && seen.k3s.configured_server.yes().is_some();
+    let is_server = role == Role::Server;
+    let is_failing_server = is_server && !seen.k3s.serves();
+    let is_joining_server = is_server && plan.phase == Phase::Joining;
     let has_certificate = record.certificate.is_some();
     // This machine's request to the other machines.
     let asks = plan.asks;
@@ -64,32 +60,28 @@ pub fn build_claim(
         removed: Vec::new(),
         parameters: seen.shared_parameters.hash.clone(),
         era: record.era,
-        register: (!has_certificate).then(|| record.register.clone()),
+        register: if has_certificate { None } else { Some(record.register.clone()) },
         proposal: if has_certificate { None } else { record.proposal.clone() },
         certificate: record.certificate.clone(),
-        log: if is_server { crate::decide::damage::intact_log_end(seen) } else { None },
+        log: if is_server { damage::intact_log_end(seen) } else { None },
         no_vote: seen.find_vote_obstacle(record),
-        is_excused: (is_server && !seen.k3s.serves())
-            .then(|| crate::decide::damage::is_downtime_excused(seen)),
+        is_excused: if is_failing_server { Some(damage::is_downtime_excused(seen)) } else { None },
         annulment: record.annulment.clone(),
         recovery: record.recovery.clone(),
-        // Fenced means that no server from before the recovery can run here. k3s may still serve data that is
-        // being moved aside, so that holds only once the move is complete.
-        fenced: record.recovery.is_some()
-            && !matches!(record.data, Data::Discarding { .. } | Data::Recovering { .. }),
+        fenced: is_fenced(record),
         permission: permission_claim(seen, settings, record),
         phase: plan.phase,
         role,
-        voter: if is_server { value(&seen.k3s.voter) } else { None },
-        api: if is_server { value(&seen.k3s.api) } else { None },
-        ready: if in_cluster { value(&seen.k3s.ready).or(has_begun_joining.then_some(false)) } else { None },
+        voter: if is_server { seen.k3s.voter.yes().copied() } else { None },
+        api: if is_server { seen.k3s.api.yes().copied() } else { None },
+        ready: claimed_readiness(seen, record),
         identity_hashes: extra.identity_hashes,
         k3s_version: extra.k3s_version,
         shares: extra.shares,
         muster_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
         receipts: extra.receipts.iter().map(Receipt::for_claim).collect(),
-        is_join_healthy: (is_server && plan.phase == Phase::Joining).then_some(plan.is_join_healthy),
-        restart: restart_claim(seen, record, in_cluster.then_some(role)),
+        is_join_healthy: is_joining_server.then_some(plan.is_join_healthy),
+        restart: restart_claim(seen, record),
         token: TokenClaim {
             retired: !has_certificate && is_token_retired(seen, settings),
             past: extra.past_tokens,
@@ -114,7 +106,10 @@ pub fn build_claim(
         restores: if has_certificate { None } else { requested_backup(seen, record) },
         adoption: adoption::claim(seen, record),
         asks,
-        why: asks.map_or_else(|| blocking_rule(plan), |asks| asks.rule().into()),
+        why: match asks {
+            Some(request) => request.rule().into(),
+            None => blocking_rule(plan),
+        },
     };
 
     if record.restores_alone() {
@@ -123,7 +118,8 @@ pub fn build_claim(
     for feature in seen.features.iter() {
         feature.claim(seen.view(), &mut claim);
     }
-    if !in_cluster {
+    // The features may have added to `restart`, which must stay empty outside a cluster.
+    if record.role().is_none() {
         claim.restart = RestartClaim::default();
     }
     claim
@@ -135,9 +131,29 @@ pub(super) fn claimed_role(record: &Record) -> Role {
     record.role().unwrap_or(Role::Undecided)
 }
 
-/// The core's part of the claim about planned restarts. `role` is `None` outside a cluster.
-fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> RestartClaim {
-    let Some(role) = role else { return RestartClaim::default() };
+/// Whether the cluster has had a recovery, and no server from before it can run here. k3s may still serve old data
+/// while that is being moved aside, so a machine is fenced only once the move is complete.
+fn is_fenced(record: &Record) -> bool {
+    record.recovery.is_some() && !matches!(record.data, Data::Discarding { .. } | Data::Recovering { .. })
+}
+
+fn claimed_readiness(seen: &Observed, record: &Record) -> Option<bool> {
+    let is_in_cluster = record.role().is_some();
+    // Peers take any value of `ready` as a sign that this machine has begun to join. So send one as soon as k3s is
+    // configured to join, whatever is on the disk, because the founder's member list may already show this machine.
+    let has_begun_joining =
+        matches!(record.data, Data::Joining { .. }) && seen.k3s.configured_server.yes().is_some();
+
+    match seen.k3s.ready {
+        Known::Yes(is_ready) if is_in_cluster => Some(is_ready),
+        _ if has_begun_joining => Some(false),
+        _ => None,
+    }
+}
+
+/// The core's part of the claim about planned restarts.
+fn restart_claim(seen: &Observed, record: &Record) -> RestartClaim {
+    let Some(role) = record.role() else { return RestartClaim::default() };
     let is_server = role == Role::Server;
     // Take the operator's pause from memory, because with a full disk the ledger would keep an expired pause.
     let pause = if is_server { seen.heal.pause.as_ref() } else { None };

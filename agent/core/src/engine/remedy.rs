@@ -10,6 +10,9 @@ use super::Outcome;
 use crate::decide::heal::{Loss, NodeSeen, Remedy};
 use crate::types::{Known, MemberSeen, NodeId};
 
+/// For [`remove_member`]: the member is identified by its name alone.
+const ANY_ADDRESS: Option<IpAddr> = None;
+
 /// An etcd member, with the ID needed to remove it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EtcdMember {
@@ -65,79 +68,102 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         Known::Absent => None,
         Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
     };
-    if let Remedy::RemoveMember { address, uid, loss, .. } = remedy {
-        let is_still_the_lost_node =
-            |node: &NodeSeen| uid.as_ref() == Some(&node.uid) && (*loss != Loss::Silent || !node.is_ready());
-        // Refuse if another Node has the name now, or if a silent server is Ready again. A Node that is stuck in
-        // deletion does not count, because it no longer represents a machine.
-        return match &node {
-            Some(node) if !node.deleting && !is_still_the_lost_node(node) => {
-                Outcome::Refused(format!("node {name} is Ready, or new"))
+
+    match (remedy, node) {
+        (Remedy::RemoveMember { address, uid, loss, .. }, node) => {
+            if node.as_ref().is_some_and(|node| forbids_member_removal(node, uid, loss)) {
+                return Outcome::Refused(format!("node {name} is Ready, or new"));
             }
-            _ => remove_member(ops, name, Some(*address), node.as_ref()).await,
-        };
+            remove_member(ops, name, Some(*address), node.as_ref()).await
+        }
+        (_, Some(node)) if is_about_another_node(remedy, &node) => {
+            Outcome::Refused(format!("another Node has the name {name} now"))
+        }
+        (_, Some(node)) => act_on_node(ops, remedy, node).await,
+        // k3s removes the member of a deleted Node only if the Node had k3s's label, so a member may remain.
+        (Remedy::Demote { .. } | Remedy::Leave { .. } | Remedy::Resign { .. }, None) => {
+            remove_member(ops, name, ANY_ADDRESS, None).await
+        }
+        (_, None) => Outcome::AlreadySo,
     }
-    let Some(node) = node else {
-        return match remedy {
-            // k3s removes the member of a deleted Node only if the Node had k3s's label, so a member may remain.
-            Remedy::Demote { .. } | Remedy::Leave { .. } | Remedy::Resign { .. } => {
-                remove_member(ops, name, None, None).await
-            }
-            _ => Outcome::AlreadySo,
-        };
-    };
-    // `uid` identifies the Node about which the decision was made. It is empty if there was no Node then.
-    if let Remedy::Remove { uid, .. }
-    | Remedy::Demote { uid, .. }
-    | Remedy::MarkSilent { uid, .. }
-    | Remedy::Free { uid, .. }
-    | Remedy::Forget { uid, .. } = remedy
-        && !uid.is_empty()
-        && node.uid != *uid
-    {
-        return Outcome::Refused(format!("another Node has the name {name} now"));
+}
+
+/// Whether the Node that now has a lost server's name shows that the server was replaced, or has returned. `uid`
+/// identifies the Node that had the name when the removal was decided.
+fn forbids_member_removal(node: &NodeSeen, uid: &Option<String>, loss: &Loss) -> bool {
+    // A Node that is stuck in deletion no longer represents a machine.
+    if node.deleting {
+        return false;
     }
+    let is_same_node = uid.as_ref() == Some(&node.uid);
+    let has_returned = *loss == Loss::Silent && node.is_ready();
+    !is_same_node || has_returned
+}
+
+/// Whether the remedy was decided about an earlier Node of the same name.
+fn is_about_another_node(remedy: &Remedy, node: &NodeSeen) -> bool {
+    match remedy {
+        // `uid` is empty if there was no Node at the time of the decision.
+        Remedy::Remove { uid, .. }
+        | Remedy::Demote { uid, .. }
+        | Remedy::MarkSilent { uid, .. }
+        | Remedy::Free { uid, .. }
+        | Remedy::Forget { uid, .. } => !uid.is_empty() && node.uid != *uid,
+        _ => false,
+    }
+}
+
+/// Performs a remedy whose Node exists.
+async fn act_on_node<H: ClusterOps>(ops: &mut H, remedy: &Remedy, node: NodeSeen) -> Outcome {
+    let (name, _) = remedy.subject();
     let is_drained = ops.is_drained(name);
     match remedy {
         // The Node is stuck in deletion, so k3s will not remove the member.
         Remedy::Leave { stuck: true, .. } if node.deleting => {
-            remove_member(ops, name, None, Some(&node)).await
+            remove_member(ops, name, ANY_ADDRESS, Some(&node)).await
         }
         Remedy::Remove { .. } | Remedy::Demote { .. } | Remedy::Leave { .. } if node.deleting => {
             Outcome::AlreadySo
         }
+
         Remedy::Remove { .. } | Remedy::Forget { .. } if !node.is_safe_to_delete() => {
             Outcome::Refused(format!("node {name} has volumes, or its kubelet reports again"))
         }
         Remedy::Remove { .. } | Remedy::Forget { .. } => ops.delete_node(&node).await,
-        Remedy::Demote { .. } => remove_member(ops, name, None, Some(&node)).await,
-        Remedy::Leave { .. } if is_drained => ops.delete_node(&node).await,
+
         Remedy::Promote { machine, .. } => ops.change_node(&node, NodeChange::OrderServer(machine)).await,
-        Remedy::Resign { .. } => remove_member(ops, name, None, Some(&node)).await,
+        Remedy::Demote { .. } => remove_member(ops, name, ANY_ADDRESS, Some(&node)).await,
+        Remedy::Resign { .. } => remove_member(ops, name, ANY_ADDRESS, Some(&node)).await,
+
+        Remedy::Leave { .. } if is_drained => ops.delete_node(&node).await,
+        Remedy::Leave { .. } | Remedy::DrainSelf { .. } => ops.drain(&node, DrainFor::Leave).await,
+
         // If the cordon was removed after the drain, the machine may have new pods, so it is drained again.
         Remedy::Reboot { .. } if is_drained && node.cordoned => {
             ops.change_node(&node, NodeChange::OrderReboot).await
         }
         Remedy::Reboot { forced, .. } => ops.drain(&node, DrainFor::Reboot { forced: *forced }).await,
-        Remedy::Leave { .. } | Remedy::DrainSelf { .. } => ops.drain(&node, DrainFor::Leave).await,
         Remedy::Withdraw { .. } | Remedy::Settle { .. } => {
             ops.change_node(&node, NodeChange::ClearOrderAndCordon).await
         }
+
         // The cloud has terminated `instance`, which Kubernetes has not noticed yet.
         Remedy::MarkSilent { .. } if node.is_kubelet_silent() => Outcome::AlreadySo,
         Remedy::MarkSilent { instance, .. } if node.instance.as_ref() != Some(instance) => {
             Outcome::Refused(format!("node {name} is another instance now"))
         }
         Remedy::MarkSilent { .. } => ops.change_node(&node, NodeChange::MarkReadyUnknown).await,
+
         Remedy::Free { .. } if node.is_ready() => Outcome::Refused(format!("node {name} is Ready")),
         Remedy::Free { .. } => ops.change_node(&node, NodeChange::SetOutOfService(true)).await,
         Remedy::Readmit { .. } => ops.change_node(&node, NodeChange::SetOutOfService(false)).await,
-        // Not reached: handled above.
+
+        // Not reached, because `carry_out` handles this remedy itself.
         Remedy::RemoveMember { .. } => Outcome::Refused(format!("there is a Node named {name}")),
     }
 }
 
-/// Removes a member directly in etcd. It is identified by name, and by `address` unless that is `None`.
+/// Removes a member directly in etcd. It is identified by name, and by `address` if there is one.
 async fn remove_member<H: ClusterOps>(
     ops: &mut H,
     name: &str,
@@ -149,12 +175,15 @@ async fn remove_member<H: ClusterOps>(
         Known::Absent => return Outcome::Failed("etcd lists no members".to_owned()),
         Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
     };
-    let mut named = members.iter().filter(|member| member.seen.node == name).peekable();
-    if named.peek().is_none() {
+    let mut matching: Vec<&EtcdMember> = members.iter().filter(|member| member.seen.node == name).collect();
+    if matching.is_empty() {
         return Outcome::AlreadySo;
     }
-    let mut found = named.filter(|member| address.is_none() || member.seen.address == address);
-    let (Some(member), None) = (found.next(), found.next()) else {
+
+    if address.is_some() {
+        matching.retain(|member| member.seen.address == address);
+    }
+    let [member] = matching[..] else {
         let at = address.map_or_else(String::new, |address| format!(" at {address}"));
         return Outcome::Refused(format!("etcd does not list exactly one member named {name}{at}"));
     };
@@ -337,17 +366,17 @@ mod tests {
             (settle.clone(), node(true, false), true, &["ClearOrderAndCordon"]),
             (settle, unread(), true, &[]),
             (Remedy::DrainSelf { name: name() }, node(true, false), false, &["drain"]),
-            (free("u1"), node(false, false), false, &["Gone(true)"]),
+            (free("u1"), node(false, false), false, &["SetOutOfService(true)"]),
             (free("u1"), node(true, false), false, &[]),
             (free("u0"), node(false, false), false, &[]),
             (forget("u1"), silent(), false, &["delete u1"]),
             (forget("u1"), with_volume(false), false, &[]),
             (forget("u0"), silent(), false, &[]),
             (forget("u1"), with(NodeReady::NotReady), false, &[]),
-            (mark("u1"), on("aws i-1"), false, &["Silent"]),
+            (mark("u1"), on("aws i-1"), false, &["MarkReadyUnknown"]),
             (mark("u0"), on("aws i-1"), false, &[]),
             (mark("u1"), on("aws i-2"), false, &[]),
-            (Remedy::Readmit { name: name() }, node(true, false), false, &["Gone(false)"]),
+            (Remedy::Readmit { name: name() }, node(true, false), false, &["SetOutOfService(false)"]),
         ];
         for (remedy, node, is_drained, wanted) in cases {
             let members = vec![member(11, "a", 1), member(22, "b", 2), member(33, "c", 3)];

@@ -24,17 +24,15 @@ pub(super) async fn run_steps<W: World>(
             continue;
         }
 
-        // Skip a feature's step while its background job runs, or its backoff lasts. Neither blocks later steps.
+        // Skip a feature's step while its background job runs, or its backoff lasts. Later steps still run.
         if let Some(attempt) = find_last_attempt(world, &act)
             && !attempt.may_retry(seen.now)
         {
-            if let Some(cause) = &attempt.failure {
-                report_failure(plan, &act, cause);
-                // During the backoff, repeat the last failure as the outcome, because the step has still not worked.
-                let is_backing_off = !attempt.is_running();
-                if is_backing_off {
-                    step_outcomes.push((act, Outcome::Failed(cause.clone())));
-                }
+            let Some(cause) = &attempt.failure else { continue };
+            report_failure(plan, &act, cause);
+            // During the backoff, repeat the last failure as the outcome, because the step has still not worked.
+            if !attempt.is_running() {
+                step_outcomes.push((act, Outcome::Failed(cause.clone())));
             }
             continue;
         }
@@ -45,16 +43,21 @@ pub(super) async fn run_steps<W: World>(
             report_failure(plan, &act, cause);
             failed_steps.push(act.clone());
         } else if let Some(Attempt { failure: Some(cause), .. }) = find_last_attempt(world, &act) {
-            // A new job has begun. Report the earlier failure until it succeeds.
+            // This attempt has not succeeded yet, so the previous attempt's failure is still reported.
             report_failure(plan, &act, cause);
         }
         step_outcomes.push((act, outcome));
     }
 
+    prepend_ended_jobs(world, step_outcomes)
+}
+
+/// Puts the outcomes of the background jobs that have ended since the last tick before those of this tick's steps.
+fn prepend_ended_jobs<W: World>(world: &mut W, step_outcomes: Vec<(Act, Outcome)>) -> Vec<(Act, Outcome)> {
     let mut outcomes = Vec::new();
     for (step, outcome) in world.retries().take_ended_jobs() {
         let result = (Act::Feature(step), outcome);
-        // A job that has just failed is in backoff, so the loop above may have listed its failure already.
+        // A job that has just failed is in backoff, so `step_outcomes` may have its failure already.
         if !step_outcomes.contains(&result) {
             outcomes.push(result);
         }
@@ -70,7 +73,8 @@ fn report_failure(plan: &mut Plan, act: &Act, cause: &str) {
     }
     // A critical failure goes first, because the first reason is shown as what blocks this machine.
     let place = if act.is_on_critical_path() { 0 } else { plan.why.len() };
-    plan.why.insert(place, Why::new(rule_of(act), cause.to_owned(), "tried again"));
+    let advice = "tried again";
+    plan.why.insert(place, Why::new(rule_of(act), cause.to_owned(), advice));
 }
 
 /// Whether `act` is skipped after `earlier` has failed. A feature's failure skips only the steps of that feature.
@@ -79,6 +83,7 @@ fn depends_on(act: &Act, earlier: &Act) -> bool {
     match (act, earlier) {
         (Act::Feature(step), Act::Feature(earlier)) => step.feature == earlier.feature,
         (_, Act::Feature(_)) => false,
+        // The core's steps are on the critical path, and so are the features' steps that need them.
         _ => act.is_on_critical_path(),
     }
 }

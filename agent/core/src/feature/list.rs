@@ -94,9 +94,9 @@ pub(crate) trait AnyFeature: Any + Debug + Send + Sync {
 }
 
 fn wrap_steps<F: Feature>(work: Work<F::Step>) -> Work<FeatureStep> {
-    let Work { steps, why, ledger_change: saves, is_urgent } = work;
+    let Work { steps, why, ledger_change, is_urgent } = work;
     let steps = steps.into_iter().map(|step| FeatureStep::new(F::NAME, step)).collect();
-    Work { steps, why, ledger_change: saves, is_urgent }
+    Work { steps, why, ledger_change, is_urgent }
 }
 
 impl<F: Feature> AnyFeature for F {

@@ -36,7 +36,8 @@ impl<F> View<'_, F> {
                 continue;
             }
             let is_long_dead = !is_live && self.core.silent_for(claim) >= SILENCE_LIMIT;
-            if is_long_dead || claim.why == Rule::LeftCluster {
+            let has_left = claim.why == Rule::LeftCluster;
+            if is_long_dead || has_left {
                 continue;
             }
             if !version.is_reached_by(claim.muster_version.as_deref()) {
@@ -75,12 +76,13 @@ impl Status {
     }
 }
 
-/// Whether there is a server, and all report an older version. Callers then skip a safety check that no server
-/// supports. That needs certainty, so an unknown version makes this false, as it does [`View::all_run`].
+/// Whether there is at least one server, and all report an older version. Callers use this to skip a safety check
+/// that no server supports yet. Skipping needs certainty, so an unknown version does not count as older.
 fn are_all_older<'a>(version: Version, reported: impl Iterator<Item = Option<&'a str>>) -> bool {
     let mut has_server = false;
     for text in reported {
-        if text.and_then(Version::parse).is_none_or(|known| known >= version) {
+        let is_older = text.and_then(Version::parse).is_some_and(|known| known < version);
+        if !is_older {
             return false;
         }
         has_server = true;

@@ -54,26 +54,32 @@ impl LineagePosition {
         }
     }
 
-    /// With the same cluster ID, the later recovery prevails. Otherwise the later era does, unless it only presumes
-    /// the loss of the earlier cluster. A tie goes to the lower ID of the survivor or cluster.
+    /// Decides whether this cluster (ours) or the `other` one prevails.
     pub fn compare(&self, other: &Self) -> Precedence {
         if self.ca != other.ca {
             return Precedence::Unrelated;
         }
 
         let order = if self.cluster == other.cluster {
-            self.recovery.cmp(&other.recovery).then(other.survivor.cmp(&self.survivor))
+            let later_recovery_wins = self.recovery.cmp(&other.recovery);
+            let lower_survivor_wins = self.survivor.cmp(&other.survivor).reverse();
+            later_recovery_wins.then(lower_survivor_wins)
         } else {
-            let later = if self.era > other.era { self } else { other };
-            let by_era = self.era.cmp(&other.era);
-            let by_precedence = if later.presumes_loss { by_era.reverse() } else { by_era };
-            by_precedence.then(other.cluster.cmp(&self.cluster))
+            let lower_cluster_id_wins = self.cluster.cmp(&other.cluster).reverse();
+            self.compare_eras(other).then(lower_cluster_id_wins)
         };
         match order {
             Ordering::Greater => Precedence::Ours,
             Ordering::Equal => Precedence::SameCluster,
             Ordering::Less => Precedence::Theirs,
         }
+    }
+
+    /// The later era wins, unless it only presumed the loss of the earlier cluster, which has turned out to exist.
+    fn compare_eras(&self, other: &Self) -> Ordering {
+        let later = if self.era > other.era { self } else { other };
+        let later_era_wins = self.era.cmp(&other.era);
+        if later.presumes_loss { later_era_wins.reverse() } else { later_era_wins }
     }
 }
 

@@ -137,20 +137,22 @@ impl Permission {
         if let Some(id) = store.yes().and_then(|contents| contents.name_any_backup()) {
             return Self::BackupsFound { id: id.to_owned() };
         }
-        let Some(FoundingDays { from, until }) = window else { return Self::Open };
+        let Some(window) = window else { return Self::Open };
         match today {
-            Known::Yes(today) => match from.filter(|from| today < from) {
-                Some(from) => {
-                    let cause =
-                        format!("this machine's clock says {today}, and the token was made on {from}");
-                    Self::DateUnknown { cause }
-                }
-                None if *today > until => Self::Closed { until, today: *today },
-                None => Self::Open,
-            },
+            Known::Yes(today) => Self::on_day(*today, window),
             Known::Absent => Self::DateUnknown { cause: "this machine has no clock".to_owned() },
             Known::Unknown(unread) => Self::DateUnknown { cause: unread.cause.to_string() },
         }
+    }
+
+    fn on_day(today: Date, window: FoundingDays) -> Self {
+        if let Some(made_on) = window.from
+            && today < made_on
+        {
+            let cause = format!("this machine's clock says {today}, and the token was made on {made_on}");
+            return Self::DateUnknown { cause };
+        }
+        if today > window.until { Self::Closed { until: window.until, today } } else { Self::Open }
     }
 
     /// Whether an empty cluster might take the place of one that the store knows.

@@ -77,14 +77,17 @@ pub fn find_proposal_options<'a>(
     if promised.len() < quorum {
         return ProposalOptions::TooFewPromises(promised.len());
     }
+
     let mut votes: Vec<&'a Accepted> =
         promised.iter().filter_map(|register| register.accepted.as_ref()).collect();
     votes.sort(); // By ballot, the lowest first.
     let without_vote = promised.len() - votes.len();
+
     let mut adopt: Vec<&'a Arc<Certificate>> = Vec::new();
-    for (earlier_votes, vote) in votes.iter().enumerate() {
+    for &vote in &votes {
         // This vote is the highest in a quorum if enough promises have no vote, an earlier one, or the same one.
-        let same_ballot = votes[earlier_votes..].iter().filter(|other| other.ballot == vote.ballot).count();
+        let earlier_votes = votes.iter().filter(|other| other.ballot < vote.ballot).count();
+        let same_ballot = votes.iter().filter(|other| other.ballot == vote.ballot).count();
         let is_allowed = without_vote + earlier_votes + same_ballot >= quorum;
         if is_allowed && !adopt.contains(&&vote.certificate) {
             adopt.push(&vote.certificate);

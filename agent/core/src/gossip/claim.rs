@@ -546,7 +546,7 @@ impl Claim {
         }
     }
 
-    /// Its request to other machines: the one that its plan makes, or that its first reason implies.
+    /// Its request to other machines: the explicit one, or else the one that the rule in `why` implies.
     pub fn asks(&self) -> Option<Ask> {
         self.asks.or_else(|| Ask::of(&self.why))
     }

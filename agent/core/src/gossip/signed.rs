@@ -84,8 +84,8 @@ pub fn verify_signed<'a>(
     Ok((id_of(&public), text))
 }
 
-/// The encodings of the small-order points on the Ed25519 curve, without the sign bit: 0 and 1, the two of
-/// order eight, and -1, 0 and 1 again in unreduced form.
+/// The small-order points on the Ed25519 curve, each encoded as its y coordinate without the sign bit. In order:
+/// 0, 1, the two of order eight, p - 1, p and p + 1. The last two also encode 0 and 1, because p is the modulus.
 ///
 /// Under such a key, one signature fits at least every eighth text and needs no private key, so anyone can
 /// sign as its owner. RFC 8032 and ring accept these keys; libsodium and the strict check of ed25519-dalek
@@ -106,7 +106,7 @@ const SMALL_ORDER: [[u8; 32]; 7] = [
     point_from_bytes(0xee, 0xff, 0x7f),
 ];
 
-/// Builds a little-endian number of 32 bytes from its first, middle and last bytes.
+/// Builds a little-endian number of 32 bytes from its first byte, the value of all 30 middle bytes, and its last.
 const fn point_from_bytes(first: u8, between: u8, last: u8) -> [u8; 32] {
     let mut bytes = [between; 32];
     bytes[0] = first;
@@ -114,7 +114,7 @@ const fn point_from_bytes(first: u8, between: u8, last: u8) -> [u8; 32] {
     bytes
 }
 
-/// Whether a public key is of small order, and so no valid identity. None of our key pairs has such a key.
+/// Whether a public key is of small order, whatever its sign (the top bit). None of our key pairs has such a key.
 fn is_weak(public: &[u8]) -> bool {
     let Some((last, rest)) = public.split_last() else { return false };
     SMALL_ORDER.iter().any(|point| *rest == point[..31] && last & 0x7f == point[31])

@@ -82,11 +82,9 @@ pub struct GossipCounters {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerView {
-    /// Every other node seen since Muster started, by identity. Nodes stay here even after gossip has
-    /// forgotten them.
+    /// Every other node seen since Muster started, by identity, even after gossip has forgotten it.
     pub peers: BTreeMap<NodeId, Peer>,
-    /// The highest claim of this node's own identity that was received and that this process has not
-    /// published, if any.
+    /// The newest received claim under this node's own identity that this process did not publish.
     pub echo: Option<OwnClaimEcho>,
     /// Whether another machine publishes under this node's identity: a validly signed claim of this
     /// generation that this process has not published.

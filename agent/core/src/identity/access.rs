@@ -6,7 +6,7 @@
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use zeroize::Zeroizing;
 
-use super::keys::derive;
+use super::keys::{NO_CONTEXT, derive};
 use super::successor;
 use crate::types::Secret;
 
@@ -38,7 +38,8 @@ pub struct AccessKey(Zeroizing<[u8; 32]>);
 
 impl AccessKey {
     pub fn derive(cluster_token: &Secret) -> Self {
-        Self(derive(successor::key_source(cluster_token).expose().as_bytes(), "access key", ""))
+        let source = successor::key_source(cluster_token);
+        Self(derive(source.expose().as_bytes(), "access key", NO_CONTEXT))
     }
 
     pub fn file_name(&self, file: AccessFile) -> Secret {

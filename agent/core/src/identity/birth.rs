@@ -12,8 +12,7 @@ use crate::types::Secret;
 const PREFIX: &str = "muster-";
 const DIGITS: usize = 64;
 
-/// For how many days a token creates clusters by default. A token made on a Friday creates clusters until
-/// Monday.
+/// For how many days a token creates clusters by default. A token made on a Friday creates clusters until Monday.
 pub const DEFAULT_FOUNDING_DAYS: u16 = 3;
 /// The maximum number of days that may be requested: ten years.
 pub const MOST_DAYS: u16 = 3_650;

@@ -68,9 +68,11 @@ impl KeyRing {
     /// A machine with a worker token takes no part in that gossip. It polls members instead, and encrypts
     /// with the workers' key.
     pub fn gossip(cluster: &str, current: &GroupToken, previous: Option<&Secret>) -> Self {
-        let key = |token: &Secret| SealingKey::for_gossip(cluster, token);
-        let sealing = current.cluster().map_or_else(|| current.worker_keys(cluster).gossip, key);
-        Self::new(sealing, previous.map(key))
+        let sealing = match current {
+            GroupToken::Cluster(token) => SealingKey::for_gossip(cluster, token),
+            GroupToken::Worker(token) => WorkerKeys::derive(cluster, token).gossip,
+        };
+        Self::new(sealing, previous.map(|token| SealingKey::for_gossip(cluster, token)))
     }
 }
 

@@ -10,8 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Fingerprint, successor};
 use crate::types::Secret;
 
-/// The hash key. It is derived from the cluster token, so that a machine has different hashes in another
-/// cluster.
+/// The key is derived from the cluster token, so that a machine has different hashes in another cluster.
 #[derive(Clone)]
 pub struct IdentityHashKey(hmac::Key);
 
@@ -59,12 +58,11 @@ pub enum UniqueFact {
 }
 
 impl IdentityHashes {
-    /// The hashes of a machine: its ids without known placeholders, and the hardware address of its node's
-    /// interface.
+    /// Hashes a machine's ids and the hardware address of its node's interface. A known placeholder gets no hash.
     pub fn of(key: &IdentityHashKey, fingerprint: &Fingerprint, mac: Option<&str>) -> Self {
         let hash = |kind: &str, value: Option<&str>| {
-            let value = value.map(|value| value.trim().to_ascii_lowercase());
-            value.filter(|value| !is_placeholder_id(value)).map(|value| key.hash(kind, &value))
+            let value = value?.trim().to_ascii_lowercase();
+            if is_placeholder_id(&value) { None } else { Some(key.hash(kind, &value)) }
         };
         Self {
             id: hash("machine-id", fingerprint.machine_id.as_deref()),
@@ -105,8 +103,7 @@ const COMMON_UUIDS: [&str; 3] = [
     "fefefefe-fefe-fefe-fefe-fefefefefefe",
 ];
 
-/// Whether an id in lower case is a placeholder that many machines have: empty, all zeroes or ones, or a
-/// vendor's sample.
+/// Whether a lower-case id is a placeholder that many machines have: empty, all `0` or `f`, or a vendor's sample.
 pub fn is_placeholder_id(id: &str) -> bool {
     let only = |digit: u8| id.bytes().all(|byte| byte == digit || matches!(byte, b'-' | b':'));
     only(b'0') || only(b'f') || id == "uninitialized" || COMMON_UUIDS.contains(&id)

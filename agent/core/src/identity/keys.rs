@@ -1,7 +1,9 @@
-//! Keys from the cluster token: HKDF-SHA256 (RFC 5869), one label for each use. To seal is to encrypt and
-//! authenticate, and to open is the reverse. Each rotation of the token begins a new "age", and a backup names the
-//! age that sealed it. Workers do not gossip, but poll members, which sign their replies with the "directory" key.
-//! A "member" here is any machine with the cluster token, and so may become a server.
+//! Derives every key from the cluster token, with HKDF-SHA256 (RFC 5869) and one label for each use.
+//!
+//! - To *seal* is to encrypt and authenticate, and to *open* is the reverse.
+//! - A *member* is a machine with the cluster token, which may therefore become a server.
+//! - Workers do not gossip. They poll members, which sign their replies with the *directory* key.
+//! - Each rotation of the token begins a new *age*. A backup names the age whose key sealed it.
 //!
 //! | input | label | output |
 //! |---|---|---|
@@ -27,10 +29,9 @@
 //! give a new server password and worker token. Everything else is derived from the cluster's first token, and
 //! never changes.
 //!
-//! The salt is `muster/v1`; the info is the label, a zero byte and the cluster's name, so that one token used
-//! for two clusters gives two sets of keys. For `backup file`, the SHA-256 of the backup's first two lines
-//! replaces the name. Every label is part of the format: changing one locks every node out of its own
-//! cluster.
+//! The salt is `muster/v1`; the info is the label, a zero byte and a context. The context is usually the cluster's
+//! name, so that one token used for two clusters gives two sets of keys. For `backup file`, it is the SHA-256 of the
+//! backup's first two lines. Every label is part of the format: changing one locks every node out of its own cluster.
 //!
 //! A worker token consists of the worker secret and the ID of the directory signing key's public half. So a worker
 //! can verify a member's reply, but cannot forge one. HKDF is one-way, so a leaked sealing key reveals no password,
@@ -48,22 +49,23 @@ use super::{id_of, successor};
 use crate::types::{NodeId, Secret};
 
 const SALT: &[u8] = b"muster/v1";
+pub(super) const NO_CONTEXT: &str = "";
+const NO_PREFIX: &str = "";
 
-/// An output length for HKDF.
-struct Length(usize);
+struct OutputLength(usize);
 
-impl KeyType for Length {
+impl KeyType for OutputLength {
     fn len(&self) -> usize {
         self.0
     }
 }
 
-pub(super) fn derive<const N: usize>(input: &[u8], label: &str, cluster: &str) -> Zeroizing<[u8; N]> {
+pub(super) fn derive<const N: usize>(input: &[u8], label: &str, context: &str) -> Zeroizing<[u8; N]> {
     let mut out = Zeroizing::new([0_u8; N]);
-    let info = [label.as_bytes(), b"\0", cluster.as_bytes()];
+    let info = [label.as_bytes(), b"\0", context.as_bytes()];
     let key = Salt::new(HKDF_SHA256, SALT).extract(input);
     // `expand` fails only beyond 255 blocks, but N is 32 or 4. `fill` fails only if `out` is not N bytes long.
-    key.expand(&info, Length(N))
+    key.expand(&info, OutputLength(N))
         .and_then(|okm| okm.fill(&mut out[..]))
         .expect("HKDF gives up to 8,160 bytes");
     out
@@ -139,16 +141,15 @@ impl ClusterKeys {
         // The passwords come from the latest token whose rotation changed them, or else from the first token.
         let sources = successor::password_sources(token);
         let password_source = sources.first().unwrap_or(&first).expose().as_bytes();
-        let secret = derive_hex(password_source, "worker token", cluster, WORKER_PREFIX);
-        let worker_token = WorkerToken::new(&secret, directory.id());
-        let WorkerKeys { gossip: worker_gossip, agent_password, .. } =
-            WorkerKeys::derive(cluster, &worker_token);
+        let worker_secret = derive_hex(password_source, "worker token", cluster, WORKER_PREFIX);
+        let worker_token = WorkerToken::new(&worker_secret, directory.id());
+        let worker_keys = WorkerKeys::derive(cluster, &worker_token);
         Self {
             gossip: SealingKey::for_gossip(cluster, token),
-            server_password: derive_hex(password_source, "k3s server password", cluster, ""),
-            agent_password,
+            server_password: derive_hex(password_source, "k3s server password", cluster, NO_PREFIX),
+            agent_password: worker_keys.agent_password,
             worker_token,
-            worker_gossip,
+            worker_gossip: worker_keys.gossip,
             directory,
         }
     }
@@ -194,7 +195,7 @@ impl WorkerKeys {
         let input = worker_token.secret().as_bytes();
         Self {
             gossip: SealingKey::new(derive(input, "worker gossip sealing key", cluster), cluster),
-            agent_password: derive_hex(input, "k3s agent password", cluster, ""),
+            agent_password: derive_hex(input, "k3s agent password", cluster, NO_PREFIX),
             directory: worker_token.directory().clone(),
             address: ProofKey::new(&derive::<32>(input, "address exchange", cluster)[..]),
         }
@@ -229,8 +230,7 @@ impl fmt::Debug for ProofKey {
 /// The key that seals backups. Every machine with the cluster token has it.
 #[derive(Clone)]
 pub struct BackupKey {
-    /// One key for this token and one for each predecessor, newest first, so that the current token opens all
-    /// backups.
+    /// One key for this token and one for each predecessor, newest first, so that this token opens all backups.
     ages: Vec<Zeroizing<[u8; 32]>>,
 }
 
@@ -249,11 +249,11 @@ impl BackupKey {
     /// backup without an age was sealed with the cluster's first token.
     pub fn derive_file_key(&self, age: Option<&str>, header: &str) -> Option<Zeroizing<[u8; 32]>> {
         let key = match age {
-            None => self.ages.last(),
-            Some(age) => self.ages.iter().find(|key| age_of(key) == age),
+            None => self.ages.last()?,
+            Some(age) => self.ages.iter().find(|key| age_of(key) == age)?,
         };
-        let sum = ring::digest::digest(&ring::digest::SHA256, header.as_bytes());
-        Some(derive(&key?[..], "backup file", &hex::encode(sum)))
+        let header_hash = ring::digest::digest(&ring::digest::SHA256, header.as_bytes());
+        Some(derive(&key[..], "backup file", &hex::encode(header_hash)))
     }
 
     /// The key of the first token, which survives token changes.
@@ -263,11 +263,11 @@ impl BackupKey {
 
     /// Distinguishes clusters of the same name in a store. Reveals nothing about the key.
     pub fn folder_id(&self) -> String {
-        hex::encode(&derive::<4>(self.first(), "backup store", "")[..])
+        hex::encode(&derive::<4>(self.first(), "backup store", NO_CONTEXT)[..])
     }
 
     fn proof_key(&self) -> ProofKey {
-        ProofKey::new(&derive::<32>(&self.ages[0][..], "backup exchange", "")[..])
+        ProofKey::new(&derive::<32>(&self.ages[0][..], "backup exchange", NO_CONTEXT)[..])
     }
 
     /// Proves possession of the token to another machine without revealing it. `message` must never repeat.
@@ -281,7 +281,7 @@ impl BackupKey {
 }
 
 fn age_of(key: &[u8; 32]) -> String {
-    hex::encode(&derive::<4>(key, "backup age", "")[..])
+    hex::encode(&derive::<4>(key, "backup age", NO_CONTEXT)[..])
 }
 
 impl fmt::Debug for BackupKey {
@@ -290,8 +290,7 @@ impl fmt::Debug for BackupKey {
     }
 }
 
-/// A node's sealing keys. One seals and all of them open, so that a token can be changed one machine at a
-/// time.
+/// A node's sealing keys. One seals and all of them open, so that a token can be changed one machine at a time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyRing {
     /// The first one seals.

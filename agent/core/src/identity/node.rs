@@ -57,7 +57,6 @@ impl NodeKey {
     }
 }
 
-/// The identity that belongs to a public key.
 pub fn id_of(public_key: &[u8]) -> NodeId {
     NodeId::from_digest(ring::digest::digest(&ring::digest::SHA256, public_key).as_ref())
 }

@@ -24,6 +24,7 @@ pub struct Removals(pub BTreeMap<NodeId, Entry>);
 
 impl Removals {
     pub fn set(&mut self, id: NodeId, name: &str, removed: bool, now_unix: i64) {
+        // The new entry must win every merge with the one that it replaces, even if this clock is behind.
         let unix = self.0.get(&id).map_or(now_unix, |last| now_unix.max(last.unix.saturating_add(1)));
         self.0.insert(id, Entry { unix, removed, name: name.to_owned() });
     }
@@ -43,10 +44,9 @@ impl Removals {
             return;
         }
 
-        let mut drop_order =
-            Vec::from_iter(self.0.iter().map(|(id, entry)| (is_present(id), entry.unix, id.clone())));
-        drop_order.sort();
-        for (_, _, id) in &drop_order[..surplus] {
+        let mut drop_order = Vec::from_iter(self.0.keys().cloned());
+        drop_order.sort_by_cached_key(|id| (is_present(id), self.0[id].unix));
+        for id in &drop_order[..surplus] {
             self.0.remove(id);
         }
     }

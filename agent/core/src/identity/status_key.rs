@@ -5,7 +5,7 @@
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use zeroize::Zeroizing;
 
-use super::keys::{ProofKey, derive};
+use super::keys::{NO_CONTEXT, ProofKey, derive};
 use super::{WorkerKeys, successor};
 use crate::types::Secret;
 
@@ -14,12 +14,13 @@ pub struct StatusKey(Zeroizing<[u8; 32]>);
 impl StatusKey {
     /// The key of machines with the cluster token. It changes with every rotation, and needs no cluster name.
     pub fn of_members(cluster_token: &Secret) -> Self {
-        Self(derive(successor::key_source(cluster_token).expose().as_bytes(), "status key", ""))
+        let source = successor::key_source(cluster_token);
+        Self(derive(source.expose().as_bytes(), "status key", NO_CONTEXT))
     }
 
     /// The key of machines with a worker token.
     pub fn of_workers(keys: &WorkerKeys) -> Self {
-        Self(derive(keys.gossip.expose(), "worker status key", ""))
+        Self(derive(keys.gossip.expose(), "worker status key", NO_CONTEXT))
     }
 
     pub fn make_question(&self, random: [u8; 16]) -> String {
@@ -53,11 +54,11 @@ impl StatusKey {
     }
 
     fn proof_key(&self) -> ProofKey {
-        ProofKey::new(&derive::<32>(&self.0[..], "status question", "")[..])
+        ProofKey::new(&derive::<32>(&self.0[..], "status question", NO_CONTEXT)[..])
     }
 
     fn cipher(&self) -> LessSafeKey {
-        let key = derive::<32>(&self.0[..], "status answer", "");
+        let key = derive::<32>(&self.0[..], "status answer", NO_CONTEXT);
         LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key[..]).expect("the key has 32 bytes"))
     }
 }

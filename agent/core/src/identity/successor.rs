@@ -23,17 +23,23 @@ const DIGITS: usize = 64;
 /// Marks an age that has its own passwords for k3s. Older versions read it as ordinary digits.
 const NEW_PASSWORDS_MARK: &str = "00000000";
 
-/// The ages, the newest first, and the first token. A token that was never rotated has no ages.
-fn parts(token: &Secret) -> (Vec<&str>, &str) {
+struct Parts<'a> {
+    /// The newest first. A token that was never rotated has none.
+    ages: Vec<&'a str>,
+    first: &'a str,
+}
+
+fn split(token: &Secret) -> Parts<'_> {
     let whole = token.expose();
-    let split = || {
-        let (ages, first) = whole.strip_prefix(PREFIX)?.split_once('.')?;
-        let ages: Vec<&str> = ages.split('-').collect();
-        let is_age = |age: &&str| age.len() == DIGITS && age.bytes().all(is_lower_hex);
-        let is_first_token = token::parse(first).is_ok() && !first.starts_with(PREFIX);
-        (ages.iter().all(is_age) && is_first_token).then_some((ages, first))
-    };
-    split().unwrap_or((Vec::new(), whole))
+    split_rotated(whole).unwrap_or(Parts { ages: Vec::new(), first: whole })
+}
+
+fn split_rotated(text: &str) -> Option<Parts<'_>> {
+    let (ages, first) = text.strip_prefix(PREFIX)?.split_once('.')?;
+    let ages: Vec<&str> = ages.split('-').collect();
+    let are_ages_valid = ages.iter().all(|age| age.len() == DIGITS && age.bytes().all(is_lower_hex));
+    let is_first_valid = token::parse(first).is_ok() && !first.starts_with(PREFIX);
+    (are_ages_valid && is_first_valid).then_some(Parts { ages, first })
 }
 
 /// Builds a token from its parts. It allocates the full size, because a growing string leaves copies in memory.
@@ -51,20 +57,20 @@ fn join(ages: &[&str], first: &str) -> Secret {
 
 /// This token and its predecessors, newest first.
 pub fn token_history(token: &Secret) -> Vec<Secret> {
-    let (ages, first) = parts(token);
+    let Parts { ages, first } = split(token);
     let rotated = (0..ages.len()).map(|at| join(&ages[at..], first));
     rotated.chain([Secret::new(first.to_owned())]).collect()
 }
 
 /// The source of the keys that change with the token.
 pub fn key_source(token: &Secret) -> Secret {
-    let (ages, first) = parts(token);
+    let Parts { ages, first } = split(token);
     if ages.is_empty() { token.clone() } else { join(&ages[..1], first) }
 }
 
 /// The cluster's first token, the source of the keys that never change.
 pub fn first_token(token: &Secret) -> Secret {
-    Secret::new(parts(token).1.to_owned())
+    Secret::new(split(token).first.to_owned())
 }
 
 /// Whether `token` is an older token of the same cluster as `than`.
@@ -74,13 +80,12 @@ pub fn is_older(token: &Secret, than: &Secret) -> bool {
 
 /// Whether a token has a predecessor. Its cluster then exists, so a machine with this token never creates one.
 pub fn has_predecessor(token: &Secret) -> bool {
-    !parts(token).0.is_empty()
+    !split(token).ages.is_empty()
 }
 
-/// The sources of every set of k3s's passwords that this token knows, the newest first. The last is the first
-/// token.
+/// The sources of all of k3s's passwords that this token knows, from the newest back to the cluster's first token.
 pub fn password_sources(token: &Secret) -> Vec<Secret> {
-    let (ages, first) = parts(token);
+    let Parts { ages, first } = split(token);
     let marked = ages.iter().filter(|age| age.starts_with(NEW_PASSWORDS_MARK)).map(|age| join(&[age], first));
     marked.chain([Secret::new(first.to_owned())]).collect()
 }
@@ -106,18 +111,20 @@ pub fn is_at_length_limit(token: &Secret) -> bool {
 }
 
 fn add_age(token: &Secret, mut random: [u8; 32]) -> Option<Secret> {
-    let (older, first) = parts(token);
+    let Parts { ages: mut older, first } = split(token);
     let max_ages = LONGEST.checked_sub(PREFIX.len() + first.len())? / (DIGITS + 1);
     let mut new_age = hex::encode(random);
     random.zeroize();
-    let mut ages: Vec<&str> = std::iter::once(new_age.as_str()).chain(older.iter().copied()).collect();
-    // Drop the oldest ages first, but never the new age (index 0) or the age whose passwords k3s uses now.
-    let password_age = older.iter().find(|age| age.starts_with(NEW_PASSWORDS_MARK));
-    while ages.len() > max_ages
-        && let Some(index_in_older) = ages.iter().skip(1).rposition(|age| Some(age) != password_age)
+
+    // Make room for the new age. Drop the oldest ages first, but never the one whose passwords k3s uses now.
+    let password_age = older.iter().copied().find(|age| age.starts_with(NEW_PASSWORDS_MARK));
+    while older.len() >= max_ages
+        && let Some(oldest) = older.iter().rposition(|age| Some(*age) != password_age)
     {
-        ages.remove(index_in_older + 1);
+        older.remove(oldest);
     }
+
+    let ages: Vec<&str> = std::iter::once(new_age.as_str()).chain(older).collect();
     let next = (ages.len() <= max_ages).then(|| join(&ages, first));
     new_age.zeroize();
     next

@@ -76,12 +76,11 @@ pub enum TokenError {
 /// Parses the cluster token. Only the line ending is dropped; everything else must be valid as written.
 pub fn parse(text: &str) -> Result<Secret, TokenError> {
     let token = check_single_line(text)?;
+    if split_full_form(token).is_some() {
+        return Err(TokenError::FullForm);
+    }
     if token.starts_with("K10") {
-        return Err(if split_full_form(token).is_some() {
-            TokenError::FullForm
-        } else {
-            TokenError::BrokenFullForm
-        });
+        return Err(TokenError::BrokenFullForm);
     }
     if is_bootstrap(token) {
         return Err(TokenError::Bootstrap);
@@ -104,8 +103,7 @@ pub struct WorkerToken {
 }
 
 impl WorkerToken {
-    /// Builds the token from a secret ([`WORKER_PREFIX`] with 64 hexadecimal digits) and the ID of the
-    /// members' key.
+    /// `secret` is [`WORKER_PREFIX`] followed by 64 hexadecimal digits.
     pub(super) fn new(secret: &Secret, directory: NodeId) -> Self {
         let secret = secret.expose();
         // Allocate the full size: a growing string leaves copies in memory.
@@ -188,6 +186,7 @@ pub fn parse_k3s(text: &str, user: K3sUser) -> Result<Secret, TokenError> {
     } else {
         token
     };
+    // k3s would misread a password that itself looks like a bootstrap token or a full token.
     if is_bootstrap(password) {
         return Err(TokenError::Bootstrap);
     }
@@ -206,6 +205,7 @@ pub fn generate(mut bytes: [u8; 32]) -> Secret {
     token
 }
 
+/// Drops the line ending, and checks that the rest is printable ASCII without blanks and not too long.
 fn check_single_line(text: &str) -> Result<&str, TokenError> {
     let token = text.trim_end_matches(['\n', '\r']);
     if token.is_empty() {

@@ -11,8 +11,7 @@ use crate::types::{CaHash, Datastore, Known, Rule, Why};
 pub enum ForeignKind {
     /// A file in `config.yaml.d`: k3s reads it after config.yaml.
     ConfigDropIn,
-    /// An environment file of k3s's own installer. Our units read it, without the variables that contradict
-    /// Muster.
+    /// An environment file of k3s's own installer. Our units read it, without the variables that contradict Muster.
     Environment,
     /// A drop-in of our unit.
     UnitDropIn,
@@ -44,7 +43,7 @@ pub struct DiskFacts {
     pub kubelet_certificate: Known<()>,
 }
 
-/// The placeholder in [`Foreign::keys`] for a file that cannot be parsed.
+/// The placeholder in [`ForeignConfigFile::keys`] for a file that cannot be parsed.
 pub const UNREADABLE: &str = "(unreadable)";
 
 /// A file system for k3s's data that is not mounted.
@@ -74,11 +73,12 @@ impl MissingMount {
             return Why::new(Rule::MountMissing, detail, next);
         }
         let detail = format!("k3s's data belongs on {}, which is not mounted", self.path.display());
-        let record = self.recorded_in.as_ref().map(|file| format!(", and delete {}", file.display()));
-        let next = format!(
-            "k3s starts when it is mounted. Only if that disk is gone for good: remove its mount or link{}",
-            record.unwrap_or_default()
-        );
+        let advice =
+            "k3s starts when it is mounted. Only if that disk is gone for good: remove its mount or link";
+        let next = match &self.recorded_in {
+            Some(file) => format!("{advice}, and delete {}", file.display()),
+            None => advice.to_owned(),
+        };
         Why::new(Rule::MountMissing, detail, next)
     }
 }

@@ -40,6 +40,7 @@ impl K3sFault {
     pub fn why(&self) -> Why {
         let (detail, next) = match self {
             Self::Logged(rule, line) => {
+                // The texts are those of the rule that matched, but `Self::rule` may report it under another name.
                 return Why { rule: self.rule().into(), ..explain_log_line(*rule, line) };
             }
             Self::Gated(verdict) => return verdict.clone(),
@@ -63,9 +64,10 @@ impl K3sFault {
 
 /// Explains a line of k3s's journal with the texts of its rule.
 pub fn explain_log_line(rule: Rule, line: &str) -> Why {
-    // A rule's first text explains the fault, and its second is the advice.
-    let text = |column: usize| plain(rule.texts().get(column).copied().unwrap_or_default());
-    Why::new(rule, format!("{} (k3s says: {line})", text(0)), text(1))
+    let texts = rule.texts();
+    let explanation = plain(texts.first().copied().unwrap_or_default());
+    let advice = plain(texts.get(1).copied().unwrap_or_default());
+    Why::new(rule, format!("{explanation} (k3s says: {line})"), advice)
 }
 
 /// A change to k3s's files that the running k3s has not read, and that its next start would fail on.

@@ -1,4 +1,5 @@
-//! The input of the gate: facts from the ledger and from k3s's files. The decision is in `decide/gate.rs`.
+//! The input of the gate, the check before every start of k3s: facts from the ledger and from k3s's files. The
+//! decision is in `decide/gate.rs`.
 
 use super::facts::{DiskFacts, ForeignConfigFile, MissingMount};
 use super::{ConfigFile, K3sRole, TokenFile};
@@ -28,8 +29,8 @@ impl GateLedger {
         let role = match &record.data {
             Data::Provisional { .. } => Some(K3sRole::Server),
             Data::Joining { role, .. } | Data::Member { role, .. } => K3sRole::of(*role),
-            Data::Recovering { step, .. } => (*step == RecoveryStep::Starting).then_some(K3sRole::Server),
-            Data::None | Data::Discarding { .. } => None,
+            Data::Recovering { step: RecoveryStep::Starting, .. } => Some(K3sRole::Server),
+            Data::Recovering { .. } | Data::None | Data::Discarding { .. } => None,
         };
         let recovery_obstacle = match (&record.data, &record.recovery) {
             (Data::Recovering { step, number, .. }, _) if *step != RecoveryStep::Starting => {
@@ -40,17 +41,16 @@ impl GateLedger {
             }
             _ => None,
         };
+        let is_provisional = matches!(record.data, Data::Provisional { .. });
         Self {
             recovery_obstacle,
             adoption: record.adoption.clone(),
             ca_hash: record.certificate.as_ref().map(|certificate| certificate.ca_hash.clone()),
-            may_run_provisional: matches!(record.data, Data::Provisional { .. }),
+            may_run_provisional: is_provisional,
             is_member: record.is_member(),
             // An annulment does not block a provisional cluster, which belongs to the next era. That cluster cannot
             // have the annulled cluster's data, which was marked for discarding when the new era began.
-            is_annulled: record.certificate.is_none()
-                && record.annulment.is_some()
-                && !matches!(record.data, Data::Provisional { .. }),
+            is_annulled: record.certificate.is_none() && record.annulment.is_some() && !is_provisional,
             role,
         }
     }

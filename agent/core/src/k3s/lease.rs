@@ -19,8 +19,7 @@ pub const TURN_LEASE: &str = "muster-restart";
 /// How long a holder keeps it without renewing.
 pub const DURATION: Duration = Duration::from_secs(15);
 pub const RENEW_INTERVAL: Duration = Duration::from_secs(3);
-/// How long after its last renewal a holder still acts. This ends well before another node may take the
-/// Lease.
+/// How long after its last renewal a holder still acts. This ends well before another node may take the Lease.
 pub const AUTHORITY_PERIOD: Duration = Duration::from_secs(9);
 
 /// The Lease as the API shows it.

@@ -14,7 +14,7 @@ const LAST_WITH_ETCD_35: &str = "v1.33.10+k3s1";
 /// The first k3s release of the same minor version with etcd 3.6.
 const FIRST_WITH_ETCD_36: &str = "v1.33.11+k3s1";
 /// The first release of v1.36 with etcd 3.6.11 or later, which etcd requires on all members before 3.7.
-const FIRST_BEFORE_ETCD_37: &str = "v1.36.2+k3s1";
+const FIRST_TO_PRECEDE_ETCD_37: &str = "v1.36.2+k3s1";
 
 /// A k3s release, ordered by upgrade sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,11 +36,10 @@ impl Release {
 
     /// A release's name without third-party suffixes.
     pub fn strip_suffixes(text: &str) -> &str {
-        let digits = |from: usize| text[from..].bytes().take_while(u8::is_ascii_digit).count();
-        match text.find("+k3s").map(|at| at + 4) {
-            Some(end) if digits(end) > 0 => &text[..end + digits(end)],
-            _ => text,
-        }
+        let Some((_, after_k3s)) = text.split_once("+k3s") else { return text };
+        let suffixes = after_k3s.trim_start_matches(|letter: char| letter.is_ascii_digit());
+        let has_build_number = suffixes.len() < after_k3s.len();
+        if has_build_number { &text[..text.len() - suffixes.len()] } else { text }
     }
 
     /// Whether this release starts again after an interrupted change of the key for Secrets (k3s#13763).
@@ -125,11 +124,15 @@ pub fn check_data_compatibility(from: &str, to: &str) -> Result<(), UnsafeUpgrad
 pub fn upgrade_path(from: &str, to: &str) -> Vec<String> {
     let (Some(old), Some(new)) = (Release::parse(from), Release::parse(to)) else { return Vec::new() };
     let needs_last_etcd_35 = new.has_etcd_36() && !old.may_precede_etcd_36();
-    let stop = |minor: u32| match minor {
-        33 if needs_last_etcd_35 => Some(LAST_WITH_ETCD_35.to_owned()),
-        _ => (minor > old.minor).then(|| format!("v1.{minor}")),
-    };
-    (old.minor..=new.minor).filter_map(stop).collect()
+    let mut stops = Vec::new();
+    for minor in old.minor..=new.minor {
+        if minor == 33 && needs_last_etcd_35 {
+            stops.push(LAST_WITH_ETCD_35.to_owned());
+        } else if minor > old.minor {
+            stops.push(format!("v1.{minor}"));
+        }
+    }
+    stops
 }
 
 /// Whether k3s begins to install the CRDs of the Gateway API with this upgrade.
@@ -138,14 +141,14 @@ pub fn adds_gateway_api(from: &str, to: &str) -> bool {
     has_chart(to) && !has_chart(from)
 }
 
-/// Whether servers may be upgraded from one release to another: by the rules for their data, and without
-/// losing fixes.
+/// Checks that servers may be upgraded from one release to another: their data must fit, and no fix may be lost.
 pub fn check_upgrade(from: &str, to: &str) -> Result<(), UnsafeUpgrade> {
     check_data_compatibility(from, to)?;
     let (Some(old), Some(new)) = (Release::parse(from), Release::parse(to)) else { return Ok(()) };
-    if new.minor > 36 && Some(old) < Release::parse(FIRST_BEFORE_ETCD_37) {
+    let may_precede_etcd_37 = Release::parse(FIRST_TO_PRECEDE_ETCD_37).is_none_or(|first| old >= first);
+    if new.minor > 36 && !may_precede_etcd_37 {
         return Err(UnsafeUpgrade(format!(
-            "{to} has etcd 3.7, which must not follow the etcd of {from}; upgrade to {FIRST_BEFORE_ETCD_37} or a later v1.36 first, and \
+            "{to} has etcd 3.7, which must not follow the etcd of {from}; upgrade to {FIRST_TO_PRECEDE_ETCD_37} or a later v1.36 first, and \
              continue when all servers run it"
         )));
     }

@@ -88,7 +88,7 @@ impl TokenFile {
         Self { form, password_hash12 }
     }
 
-    /// The password in such a file.
+    /// The password in a token file.
     pub fn password(content: &str) -> Secret {
         Secret::new(split_form_and_password(content.trim()).1.to_owned())
     }

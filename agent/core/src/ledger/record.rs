@@ -329,7 +329,7 @@ impl Record {
         self.upgrade.as_ref().filter(|wanted| wanted.cluster == *cluster)
     }
 
-    /// The number of that request; 0 for none.
+    /// The number of the request in [`Self::wanted_upgrade`]; 0 for none.
     pub fn wanted_upgrade_number(&self) -> u64 {
         self.wanted_upgrade().map_or(0, |wanted| wanted.number)
     }

@@ -5,6 +5,8 @@ use crate::gossip::Role;
 use crate::status::{Status, StatusPeer};
 use crate::types::{Hazard, Phase, Rule};
 
+pub(super) const NO_NOTE: &str = "";
+
 pub fn find_parked_blocker(status: &Status) -> Option<Blocker> {
     if status.phase != Phase::Parked {
         return None;
@@ -60,12 +62,12 @@ pub(super) fn find_reported_blocker(
     let mut blockers = Vec::new();
     for machine in machines {
         for receipt in machine.receipts.iter().filter(|receipt| is_wanted(&receipt.id)) {
-            blockers.extend(
-                receipt.state.blocker().map(|blocker| attribute_to_machine(blocker.clone(), &machine.name)),
-            );
+            if let Some(blocker) = receipt.state.blocker() {
+                blockers.push(attribute_to_machine(blocker.clone(), &machine.name));
+            }
         }
     }
-    blockers.into_iter().min_by_key(|blocker| !blocker.needs_person)
+    blockers.iter().find(|blocker| blocker.needs_person).or(blockers.first()).cloned()
 }
 
 /// Adds the name of the machine that reports a blocker, and advice, because gossip does not carry the advice.

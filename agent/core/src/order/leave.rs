@@ -1,7 +1,7 @@
 //! Builds the receipts of `muster leave` and `muster remove` from a machine's status. A `Blocker` says why an order
 //! makes no progress.
 
-use super::blockers::{attribute_to_machine, describe_silence, find_parked_blocker};
+use super::blockers::{NO_NOTE, attribute_to_machine, describe_silence, find_parked_blocker};
 use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step};
 use crate::decide::heal::LeaveRequest;
 use crate::status::{Status, StatusPeer};
@@ -20,10 +20,11 @@ impl LeaveOrder {
         Self { id: request.id(), was_received: false }
     }
 
-    /// The receipt on the machine that leaves.
+    /// The receipt on the machine that leaves. Remembers whether the order has arrived.
     pub fn read_here(&mut self, status: &Status) -> Receipt {
         let this_machine = status.own_as_peer();
-        let state = match (self.observe_state(&this_machine), find_parked_blocker(status)) {
+        self.note_delivery(&this_machine);
+        let state = match (self.find_state(&this_machine), find_parked_blocker(status)) {
             (Some(state), _) if state.is_final() => state,
             (_, Some(parked)) => State::Waiting(parked),
             (Some(state), None) => state,
@@ -31,41 +32,45 @@ impl LeaveOrder {
         };
         let note = match status.why.first() {
             Some(why) if state == State::Running => &*why.next,
-            _ => "",
+            _ => NO_NOTE,
         };
 
         let steps = vec![Step::new(state == State::Done, "Leave the cluster", note)];
         Receipt { id: self.id.clone(), state, steps }
     }
 
-    /// The receipt in any server's status. `target` is the machine as it was when the order was given.
+    /// The receipt in any server's status. `target` is the machine as it was when the order was given. Remembers
+    /// whether the order has arrived.
     pub fn read_remotely(&mut self, status: &Status, target: &StatusPeer) -> Receipt {
         let this_machine = status.own_as_peer();
         let name = &target.name;
-        let state = match status.peers.iter().chain([&this_machine]).find(|machine| machine.id == target.id) {
-            Some(machine) if machine.has_left() || self.observe_state(machine) == Some(State::Done) => {
-                State::Done
-            }
+        let machine = status.peers.iter().chain([&this_machine]).find(|machine| machine.id == target.id);
+        if let Some(machine) = machine.filter(|machine| !machine.has_left()) {
+            self.note_delivery(machine);
+        }
+        let state = match machine {
+            Some(machine) if machine.has_left() => State::Done,
             Some(machine) if machine.live => self.read_live_machine(machine),
+            Some(machine) if self.find_state(machine) == Some(State::Done) => State::Done,
             _ => {
                 let next = "it leaves when it is back. To finish, run this command again";
                 State::Waiting(describe_silence(name).with_advice(next).needing_person())
             }
         };
 
-        // An index into the two steps below; 2 means that both are done.
-        let current_step = match state {
-            State::Done => 2,
-            State::Running => 1,
-            State::Waiting(_) | State::Refused(_) => usize::from(self.was_received),
-        };
         let first_step = format!("Tell {name} to leave");
-        let steps = Step::sequence(&[&first_step, "Move its pods away and stop k3s"], current_step, "");
+        let names = [first_step.as_str(), "Move its pods away and stop k3s"];
+        let current_step = match state {
+            State::Done => names.len(),
+            State::Waiting(_) | State::Refused(_) if !self.was_received => 0,
+            _ => 1,
+        };
+        let steps = Step::sequence(&names, current_step, NO_NOTE);
         Receipt { id: self.id.clone(), state, steps }
     }
 
-    fn read_live_machine(&mut self, machine: &StatusPeer) -> State {
-        match self.observe_state(machine) {
+    fn read_live_machine(&self, machine: &StatusPeer) -> State {
+        match self.find_state(machine) {
             Some(State::Waiting(blocker)) => State::Waiting(advise_remotely(blocker, &machine.name)),
             Some(State::Refused(blocker)) => State::Refused(blocker.on_machine(&machine.name)),
             Some(state) => state,
@@ -73,14 +78,20 @@ impl LeaveOrder {
         }
     }
 
-    /// Updates `was_received`, and returns the state of the machine's receipt for leaving. A machine has only one such
-    /// receipt, which may belong to another order. An earlier order's receipt counts only if it is `Done`. A later
-    /// order's counts, and so does the one for a shutdown, because the machine leaves either way.
-    fn observe_state(&mut self, machine: &StatusPeer) -> Option<State> {
-        let receipt = machine.receipts.iter().find(|receipt| receipt.id.kind == OrderKind::Leave)?;
-        let leaves_for_shutdown = receipt.id.key == LeaveRequest::UNATTENDED_KEY;
-        self.was_received |= receipt.id == self.id || leaves_for_shutdown;
-        (self.was_received || receipt.state == State::Done).then(|| receipt.state.clone())
+    /// Remembers that the machine has this order. Leaving for a shutdown counts too, because it leaves either way.
+    fn note_delivery(&mut self, machine: &StatusPeer) {
+        if let Some(receipt) = find_leave_receipt(machine)
+            && (receipt.id == self.id || receipt.id.key == LeaveRequest::UNATTENDED_KEY)
+        {
+            self.was_received = true;
+        }
+    }
+
+    /// The state of the machine's receipt for leaving. Until this order has arrived, that receipt is an earlier
+    /// order's, and counts only if it is `Done`. Afterwards it always counts, even if it is a later order's.
+    fn find_state(&self, machine: &StatusPeer) -> Option<State> {
+        let state = &find_leave_receipt(machine)?.state;
+        (self.was_received || *state == State::Done).then(|| state.clone())
     }
 
     /// The blocker for a machine with no receipt. It is never final, because a restart briefly hides receipts.
@@ -95,8 +106,12 @@ impl LeaveOrder {
 
 /// Why a machine cannot leave without an operator's help.
 pub fn find_lasting_blocker(machine: &StatusPeer) -> Option<Blocker> {
-    let leave = machine.receipts.iter().find(|receipt| receipt.id.kind == OrderKind::Leave)?;
-    leave.state.blocker().filter(|blocker| blocker.needs_person).cloned()
+    find_leave_receipt(machine)?.state.blocker().filter(|blocker| blocker.needs_person).cloned()
+}
+
+/// A machine has only one receipt for leaving, however many orders it was given.
+fn find_leave_receipt(machine: &StatusPeer) -> Option<&Receipt> {
+    machine.receipts.iter().find(|receipt| receipt.id.kind == OrderKind::Leave)
 }
 
 fn advise_remotely(blocker: Blocker, name: &str) -> Blocker {

@@ -23,7 +23,8 @@ impl RebootNode {
         !self.is_ordered && !self.has_turn && !self.has_booted
     }
 
-    fn describe_step(&self, machine: Option<&StatusPeer>) -> Step {
+    fn describe_step(&self, machines: &[StatusPeer]) -> Step {
+        let machine = find_machine(machines, &self.name);
         let is_back = self.has_booted && !self.has_turn && machine.is_some_and(StatusPeer::serves);
         let (stage, note) = match () {
             () if is_back => (Stage::Done, "done"),
@@ -40,10 +41,7 @@ impl RebootNode {
 
 pub fn read_receipt(status: &Status, nodes: &[RebootNode]) -> Receipt {
     let machines = status.machines();
-    // Names are reused, so prefer the live machine of a name.
-    let find_machine =
-        |name: &str| machines.iter().filter(|peer| peer.name == name).max_by_key(|peer| peer.live);
-    let steps = Vec::from_iter(nodes.iter().map(|node| node.describe_step(find_machine(&node.name))));
+    let steps = Vec::from_iter(nodes.iter().map(|node| node.describe_step(&machines)));
     let id = OrderId::new(OrderKind::Reboot, Vec::from_iter(nodes.iter().map(|node| &*node.name)).join(","));
 
     let cancelled = Vec::from_iter(nodes.iter().filter(|node| node.is_cancelled()).map(|node| &*node.name));
@@ -54,24 +52,31 @@ pub fn read_receipt(status: &Status, nodes: &[RebootNode]) -> Receipt {
             Blocker::new(Cause::Cancelled, format!("the reboot of {} was cancelled", listed(&cancelled)));
         return Receipt { id, state: State::Refused(blocker), steps };
     }
+    let blocker = find_blocker(status, &machines, &unfinished);
+    Receipt::from_steps(id, steps, blocker)
+}
 
+/// Names are reused, so this prefers the live machine of a name.
+fn find_machine<'a>(machines: &'a [StatusPeer], name: &str) -> Option<&'a StatusPeer> {
+    machines.iter().filter(|machine| machine.name == name).max_by_key(|machine| machine.live)
+}
+
+/// A blocker that needs an operator comes first. Otherwise this explains the machine whose reboot is under way, or
+/// else why the next reboot does not begin.
+fn find_blocker(status: &Status, machines: &[StatusPeer], unfinished: &[&Step]) -> Option<Blocker> {
     // Each machine reports on its own reboot, with its name as the order's key.
     let is_unfinished_order =
         |id: &OrderId| id.kind == OrderKind::Reboot && unfinished.iter().any(|step| step.name == id.key);
-    let running = unfinished.iter().find(|step| step.stage == Stage::Running);
     let reported = find_reported_blocker(status, is_unfinished_order);
-    // A blocker that needs an operator comes first. Otherwise explain the machine whose reboot is under way, or else
-    // why the next reboot does not begin.
-    let blocker = if reported.as_ref().is_some_and(|blocker| blocker.needs_person) {
-        reported
-    } else if let Some(step) = running {
-        match find_machine(&step.name) {
+    if reported.as_ref().is_some_and(|blocker| blocker.needs_person) {
+        return reported;
+    }
+    if let Some(running) = unfinished.iter().find(|step| step.stage == Stage::Running) {
+        return match find_machine(machines, &running.name) {
             Some(machine) if !machine.serves() => Some(describe_idle_machine(machine)),
             _ => find_cluster_blocker(status),
-        }
-    } else {
-        let next_machine = unfinished.iter().find_map(|step| find_machine(&step.name));
-        find_cluster_blocker(status).or(reported).or(next_machine.map(describe_idle_machine))
-    };
-    Receipt::from_steps(id, steps, blocker)
+        };
+    }
+    let next_machine = unfinished.iter().find_map(|step| find_machine(machines, &step.name));
+    find_cluster_blocker(status).or(reported).or(next_machine.map(describe_idle_machine))
 }

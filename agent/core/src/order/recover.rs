@@ -1,8 +1,9 @@
 //! The receipts of `muster recover`, `muster fold` (move to the other side of a split cluster) and
 //! `muster founding annul`. A blocker says why an order makes no progress.
 
-use super::blockers::{describe_idle_machine, find_own_blocker, find_parked_blocker, find_reported_blocker};
-use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step, find_cluster_blocker};
+use super::blockers::{NO_NOTE, describe_idle_machine, find_own_blocker, find_reported_blocker};
+use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step};
+use super::{find_cluster_blocker, find_parked_blocker};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record, RecoveryStep};
 use crate::status::{Status, StatusPeer};
@@ -22,7 +23,7 @@ fn describe_undelivered() -> Blocker {
 fn describe_work(status: &Status) -> &str {
     match status.why.first() {
         Some(why) if status.phase != Phase::Serving => &why.detail,
-        _ => "",
+        _ => NO_NOTE,
     }
 }
 
@@ -42,19 +43,24 @@ fn explain_not_serving(status: &Status) -> Blocker {
 pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_requested: bool) -> Receipt {
     const STEPS: [&str; 3] =
         ["Inform the other machines", "Start the cluster on this server", "Let the others join"];
+    const INFORM: usize = 0;
+    const START: usize = 1;
+    const JOIN: usize = 2;
     let id = OrderId::new(OrderKind::Recover, after.saturating_add(1));
     let refusal = find_refusal(status, &[Rule::RecoveryRefused, Rule::RecoveryResetFailed]);
 
-    let has_begun = |record: &&Record| recovery_number(record.recovery.as_ref()) > after;
-    let Some(record) = record.filter(has_begun) else {
-        if record.is_some() && !is_requested {
+    let record = match record {
+        Some(record) if recovery_number(record.recovery.as_ref()) > after => record,
+        Some(_) if !is_requested => {
             let blocker =
                 Blocker::new(Cause::Cancelled, "the request has expired, and no recovery has begun");
             return Receipt::new(id, State::Refused(blocker.with_advice("see muster why")));
         }
-
-        let blocker = refusal.or(Some(describe_undelivered()));
-        return Receipt::from_steps(id, Step::sequence(&STEPS, 0, ""), blocker);
+        // The recovery has not begun yet, or the ledger is unreadable.
+        _ => {
+            let blocker = refusal.unwrap_or_else(describe_undelivered);
+            return Receipt::from_steps(id, Step::sequence(&STEPS, INFORM, NO_NOTE), Some(blocker));
+        }
     };
 
     if matches!(record.data, Data::Member { role: Role::Agent, .. }) {
@@ -64,7 +70,7 @@ pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_re
     if !record.is_member_server() || status.phase != Phase::Serving {
         // The first step lasts until the other servers have stopped k3s (are "fenced").
         let fence_wait = find_own_blocker(status, Cause::Machine, &[Rule::RecoveryWaitsForFence]);
-        let current_step = if fence_wait.is_some() { 0 } else { 1 };
+        let current_step = if fence_wait.is_some() { INFORM } else { START };
         let steps = Step::sequence(&STEPS, current_step, describe_work(status));
         // Until the step `Starting`, k3s is not meant to be ready, so that is no blocker.
         let is_resetting =
@@ -78,15 +84,18 @@ pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_re
     let rejoining = Vec::from_iter(status.machines().into_iter().filter(is_rejoining));
     let note =
         format!("waiting for {}", listed(&Vec::from_iter(rejoining.iter().map(|machine| &*machine.name))));
-    let steps = Step::sequence(&STEPS, if rejoining.is_empty() { STEPS.len() } else { 2 }, &note);
+    let current_step = if rejoining.is_empty() { STEPS.len() } else { JOIN };
+    let steps = Step::sequence(&STEPS, current_step, &note);
     Receipt::from_steps(id, steps, refusal.or(rejoining.first().map(describe_idle_machine)))
 }
 
 /// The receipt of `muster recover --destroyed` in a cluster that still has a quorum, and so only needs to free the
 /// pods and volumes of the destroyed machines. `is_free` tells whether that is done for a Node.
 pub fn read_destroyed(status: &Status, names: &[String], is_free: impl Fn(&str) -> bool) -> Receipt {
-    let step = |name: &String| Step::new(is_free(name), &format!("Free the pods and volumes of {name}"), "");
+    let step =
+        |name: &String| Step::new(is_free(name), &format!("Free the pods and volumes of {name}"), NO_NOTE);
     let refusal = find_reported_blocker(status, |id| id.kind == OrderKind::Heal && names.contains(&id.key));
+    // In a paused cluster, the cluster's blocker is the pause.
     let pause = if status.paused().is_some() { find_cluster_blocker(status) } else { None };
     let id = OrderId::new(OrderKind::Heal, names.join(","));
     let receipt = Receipt::from_steps(id, names.iter().map(step).collect(), refusal.or(pause));
@@ -103,16 +112,14 @@ pub fn read_destroyed(status: &Status, names: &[String], is_free: impl Fn(&str) 
 
 /// The receipt of `muster fold`. `has_moved` is whether this machine has given up its side since the order.
 pub fn read_fold(status: &Status, into: &str, has_moved: bool) -> Receipt {
+    let join = format!("Join through {into}");
+    let names = ["Move this machine's data aside", join.as_str()];
     let current_step = match status.phase {
         _ if !has_moved => 0,
-        Phase::Serving => 2,
+        Phase::Serving => names.len(),
         _ => 1,
     };
-    let steps = Step::sequence(
-        &["Move this machine's data aside", &format!("Join through {into}")],
-        current_step,
-        describe_work(status),
-    );
+    let steps = Step::sequence(&names, current_step, describe_work(status));
     let wait = if has_moved {
         explain_not_serving(status)
     } else {
@@ -123,7 +130,7 @@ pub fn read_fold(status: &Status, into: &str, has_moved: bool) -> Receipt {
 }
 
 pub fn read_annulment(status: &Status, era: u64) -> Receipt {
-    let step = Step::new(status.node.era > era, &format!("End era {era}"), "");
+    let step = Step::new(status.node.era > era, &format!("End era {era}"), NO_NOTE);
     let blocker = find_refusal(status, &[Rule::AnnulmentRefused]).unwrap_or_else(describe_undelivered);
     Receipt::from_steps(OrderId::new(OrderKind::Annul, era), vec![step], Some(blocker))
 }

@@ -1,8 +1,8 @@
 //! The progress reports (receipts) of orders that every machine carries out: upgrades, the take-over of another
 //! installer's k3s, rotations and the pause. A blocker says why an order makes no progress.
 
-use super::blockers::{describe_idle_machine, find_cluster_blocker, find_own_blocker, find_reported_blocker};
-use super::{Blocker, Cause, OrderId, OrderKind, Receipt, Stage, State, Step};
+use super::blockers::{NO_NOTE, describe_idle_machine, find_own_blocker, find_reported_blocker};
+use super::{Blocker, Cause, OrderId, OrderKind, Receipt, Stage, State, Step, find_cluster_blocker};
 use crate::gossip::Role;
 use crate::status::pause::format_name_list;
 use crate::status::{Status, StatusPeer};
@@ -87,6 +87,7 @@ pub fn read_k3s_upgrade(status: &Status, order: &Upgrade) -> Receipt {
         let is_downloading = machine.role == Role::Server && !has_release && !is_staged;
         machine.serves() && (is_on_trial || is_downloading)
     };
+    // While a machine is at work, the upgrade does not stand still. Only an unhealthy machine is then reported.
     let wait = if machines.iter().any(is_at_work) {
         find_own_blocker(status, Cause::Machine, &[Rule::MachineUnwell])
     } else {
@@ -167,22 +168,25 @@ pub fn read_muster_upgrade(status: &Status, order: &MusterRelease) -> Receipt {
 
 /// A machine's k3s is `watched` until Muster takes it over, and `switching` while it restarts with Muster's files.
 fn describe_take_over_step(machine: &StatusPeer) -> Step {
-    match machine.adoption.as_deref() {
-        _ if !machine.live => Step::new(false, &machine.name, "does not answer"),
-        Some(claim) if claim.switching => Step::new(false, &machine.name, "k3s restarts"),
-        Some(claim) if claim.watched => Step::new(false, &machine.name, "waits for its turn"),
-        _ => Step::new(true, &machine.name, "done"),
-    }
+    let (stage, note) = match machine.adoption.as_deref() {
+        _ if !machine.live => (Stage::Running, "does not answer"),
+        Some(claim) if claim.switching => (Stage::Running, "k3s restarts"),
+        Some(claim) if claim.watched => (Stage::Running, "waits for its turn"),
+        _ => (Stage::Done, "done"),
+    };
+    Step { stage, name: machine.name.clone(), note: note.to_owned() }
 }
 
 /// `order` is the number of the operator's order. A failure under an earlier order does not count.
 fn find_take_over_failure(machine: &StatusPeer, order: u64) -> Option<Blocker> {
-    let claim = machine.adoption.as_deref().filter(|claim| claim.order >= order && !claim.switching)?;
+    let claim = machine.adoption.as_deref()?;
+    let obstacle = claim.obstacle.as_ref()?;
+    if claim.order < order || claim.switching {
+        return None;
+    }
     let name = &machine.name;
-    let detail = format!("{name} keeps its old files: {}", brief(claim.obstacle.as_ref()?));
-    Some(
-        Blocker::new(Cause::Failed, detail).on_machine(name).with_advice(format!("run muster why on {name}")),
-    )
+    let blocker = Blocker::new(Cause::Failed, format!("{name} keeps its old files: {}", brief(obstacle)));
+    Some(blocker.on_machine(name).with_advice(format!("run muster why on {name}")))
 }
 
 pub fn read_take_over(status: &Status, order: u64) -> Receipt {
@@ -227,9 +231,12 @@ pub fn read_rotation(status: &Status, rotation: Rotation, is_over: bool) -> Rece
         }
     };
 
-    let other_work = (status.phase != Phase::Serving).then(|| describe_idle_machine(&status.own_as_peer()));
-    let blocker = find_own_blocker(status, Cause::Turn, &[rule]).or(other_work);
-    Receipt::from_steps(OrderId::new(kind, &status.node.name), vec![Step::new(is_over, step, "")], blocker)
+    let blocker = match find_own_blocker(status, Cause::Turn, &[rule]) {
+        None if status.phase != Phase::Serving => Some(describe_idle_machine(&status.own_as_peer())),
+        reported => reported,
+    };
+    let steps = vec![Step::new(is_over, step, NO_NOTE)];
+    Receipt::from_steps(OrderId::new(kind, &status.node.name), steps, blocker)
 }
 
 /// The receipt of a rotation of the encryption key for Secrets. `is_over` is also true if it was cancelled or its

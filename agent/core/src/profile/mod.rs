@@ -240,7 +240,6 @@ pub enum RowKind {
     Firewall,
     /// The routing rules that keep pods away from a cloud's metadata service.
     Metadata,
-    /// A condition that is only checked.
     Check(Check),
 }
 

@@ -74,12 +74,10 @@ impl Manager {
     /// lists, which may be old or absent on a fresh machine.
     pub fn install_commands(self, name: &str) -> Vec<Vec<String>> {
         let command = |text: &str| text.split(' ').chain([name]).map(ToOwned::to_owned).collect();
+        let refresh_lists = "env DEBIAN_FRONTEND=noninteractive apt-get -q update";
         match self {
             Manager::Apt => vec![
-                "env DEBIAN_FRONTEND=noninteractive apt-get -q update"
-                    .split(' ')
-                    .map(ToOwned::to_owned)
-                    .collect(),
+                refresh_lists.split(' ').map(ToOwned::to_owned).collect(),
                 command(
                     "env DEBIAN_FRONTEND=noninteractive apt-get -q -y -o DPkg::Lock::Timeout=120 --no-install-recommends install",
                 ),

@@ -40,7 +40,7 @@ struct Reason {
 }
 
 impl Reason {
-    /// Notes that the reason still holds. Returns whether to show it now.
+    /// Notes that the reason still holds. Returns whether to show it now, and if so, counts its cause as shown.
     fn observe(&mut self, now: Instant, detail: &str) -> bool {
         self.last_seen = Some(now);
         let cause = brief(detail).replace(|letter: char| letter.is_ascii_digit(), "");
@@ -55,6 +55,7 @@ impl Reason {
             now - self.cause_since >= MIN_NEW_CAUSE_AGE
         };
         let may_show = has_lasted && self.shown_causes.len() < MAX_CAUSES;
+        // `insert` is false for a cause that was already shown.
         may_show && self.shown_causes.insert(self.cause.clone())
     }
 }
@@ -82,8 +83,11 @@ impl ConsoleHistory {
 
         for why in &current {
             let new = Reason { since: now, ..Reason::default() };
-            if self.reasons.entry(key_of(why)).or_insert(new).observe(now, &why.detail) {
-                self.shows_serving &= is_serving;
+            let reason = self.reasons.entry(key_of(why)).or_insert(new);
+            if reason.observe(now, &why.detail) {
+                if !is_serving {
+                    self.shows_serving = false;
+                }
                 lines.extend(describe_reason(status, why));
             }
         }

@@ -3,7 +3,7 @@
 
 mod vitals;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -78,13 +78,13 @@ pub fn findings(status: &Status, context: &FindingContext) -> Vec<Finding> {
     // A machine has no facts about a cluster that it does not belong to.
     if matches!(status.phase, Phase::Serving | Phase::Degraded) {
         vitals::findings(status, context.now_unix, &mut found);
-        let is_database_down = is_database_away(status);
+        let has_outage = is_database_down(status);
         // If the status already reports the database outage, the other machines' problems are only its symptoms.
-        let reports_outage = is_database_down && status.why.iter().any(|why| why.rule == DATABASE_DOWN);
+        let reports_outage = has_outage && status.why.iter().any(|why| why.rule == DATABASE_DOWN);
         if !reports_outage {
             add_machine_findings(status, context, &mut found);
         }
-        if !is_database_down {
+        if !has_outage {
             add_topology_findings(status, &mut found);
         }
         add_database_backup_finding(status, context, &mut found);
@@ -110,54 +110,51 @@ fn who_fixes(why: &Why) -> FixedBy {
     }
 }
 
+/// Who fixes the reason that keeps this machine from serving.
+fn who_unblocks(status: &Status, why: &Why) -> FixedBy {
+    let has_no_server = status.phase == Phase::Degraded && why.has_any_rule(&[Rule::NoServerLive]);
+    let is_stuck = matches!(status.phase, Phase::Joining | Phase::Degraded)
+        && status.since_seconds >= ADVICE_DEADLINE.as_secs_f64();
+    let might_resolve_itself = ResolvedBy::of(&why.rule) == ResolvedBy::Either;
+    let needs_operator = status.phase == Phase::Parked
+        || has_no_server
+        || (is_stuck && might_resolve_itself)
+        || needs_person(&why.rule)
+        || why.rule == Rule::NetworkPluginMissing;
+    if needs_operator { FixedBy::You } else { FixedBy::Muster }
+}
+
+/// While k3s does not serve here, a failed host check that blocks k3s is the likely cause, so an operator must fix it.
+fn who_fixes_host(status: &Status, why: &Why) -> FixedBy {
+    let blocks_k3s =
+        why.rule.strip_prefix("host.").and_then(row).is_some_and(|row| row.blocks == Blocks::Everything);
+    if blocks_k3s && status.phase != Phase::Serving { FixedBy::You } else { who_fixes(why) }
+}
+
 /// Adds the findings about this machine. The first reason in `status.why` is the one that blocks the machine.
 /// `status.notes` and `status.host` hold warnings.
 fn add_own_findings(status: &Status, found: &mut Vec<Finding>) {
-    let has_no_server =
-        |why: &Why| why.has_any_rule(&[Rule::NoServerLive]) && status.phase == Phase::Degraded;
-    let is_stuck = matches!(status.phase, Phase::Joining | Phase::Degraded)
-        && status.since_seconds >= ADVICE_DEADLINE.as_secs_f64();
-    let might_resolve_itself = |why: &Why| ResolvedBy::of(&why.rule) == ResolvedBy::Either;
-    let is_overdue = |why: &Why| is_stuck && might_resolve_itself(why);
-    let needs_operator = |why: &Why| {
-        has_no_server(why)
-            || is_overdue(why)
-            || needs_person(&why.rule)
-            || why.rule == Rule::NetworkPluginMissing
-    };
     if status.phase != Phase::Serving
         && let Some(why) = status.why.first()
     {
-        let fixed_by =
-            if status.phase == Phase::Parked || needs_operator(why) { FixedBy::You } else { FixedBy::Muster };
-        found.push(finding(fixed_by, Some(status.since_seconds.max(0.0) as u64), why.clone()));
+        let seconds_in_phase = status.since_seconds.max(0.0) as u64;
+        found.push(finding(who_unblocks(status, why), Some(seconds_in_phase), why.clone()));
     }
     // Skip a parked machine's first reason, because it was just added as the operator's task.
-    let others = status.why.iter().skip(usize::from(status.phase == Phase::Parked));
-    let severe = others.filter(|why| match Severity::of(&why.rule) {
+    let already_added = if status.phase == Phase::Parked { 1 } else { 0 };
+    let severe = status.why.iter().skip(already_added).filter(|why| match Severity::of(&why.rule) {
         Severity::Urgent => true,
         Severity::Alert => status.phase == Phase::Serving,
         Severity::Progress | Severity::Remark => false,
     });
     found.extend(severe.map(|why| finding(FixedBy::You, None, why.clone())));
     found.extend(status.notes.iter().map(|why| finding(who_fixes(why), None, why.clone())));
-    // While k3s does not serve here, a failed host check (a row of the host table) that blocks k3s is the likely
-    // cause, so an operator must fix it.
-    let blocks_k3s = |why: &Why| {
-        let row = why.rule.strip_prefix("host.").and_then(row);
-        status.phase != Phase::Serving && row.is_some_and(|row| row.blocks == Blocks::Everything)
-    };
-    let who_fixes_host = |why: &Why| if blocks_k3s(why) { FixedBy::You } else { who_fixes(why) };
-    found.extend(status.host.iter().map(|why| finding(who_fixes_host(why), None, why.clone())));
+    found.extend(status.host.iter().map(|why| finding(who_fixes_host(status, why), None, why.clone())));
 }
 
 /// Adds the findings about other machines: silent, not Ready or blocked ones, and an unheld floating address.
 fn add_machine_findings(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) {
     let cluster = ClusterSummary::of(status);
-    let wanted = &status.wanted;
-    // If all servers are silent, the status already reports that, and no server is left to replace them.
-    let all_servers_silent = status.phase == Phase::Degraded
-        && status.why.first().is_some_and(|why| why.has_any_rule(&[Rule::NoServerLive]));
     let silent_machines = cluster.silent_servers.iter().chain(&cluster.silent_agents);
     for (name, seconds) in silent_machines.filter(|machine| cluster.is_rebooting(**machine)) {
         let detail = format!("{name} had asked for a reboot, and does not answer");
@@ -169,54 +166,13 @@ fn add_machine_findings(status: &Status, context: &FindingContext, found: &mut V
         let next = format!("start it. {}", advise_if_destroyed(name));
         found.push(finding(FixedBy::You, None, Why::new(Rule::VolumesHeld, detail, next)));
     }
-    let no_quorum = status.why.iter().any(|why| why.rule == Rule::QuorumLost);
-    for (name, seconds) in &cluster.silent_servers {
-        if all_servers_silent || cluster.is_rebooting((*name, *seconds)) {
-            continue;
+    // If all servers are silent, the status already reports that, and no server is left to replace them.
+    let all_servers_silent = status.phase == Phase::Degraded
+        && status.why.first().is_some_and(|why| why.has_any_rule(&[Rule::NoServerLive]));
+    if !all_servers_silent {
+        for &server in cluster.silent_servers.iter().filter(|server| !cluster.is_rebooting(**server)) {
+            found.push(describe_silent_server(status, &cluster, server));
         }
-        if !no_quorum && may_be_reloading(status, *seconds) {
-            found.push(describe_reload(Rule::ServerSilent, (*name, *seconds)));
-            continue;
-        }
-        if cluster.runs_without_muster(name) {
-            let detail = format!("{name} runs k3s, but its Muster does not answer");
-            let next = format!("it is not replaced. On {name}: systemctl start muster");
-            let why = Why::new(Rule::ServerSilent, detail, next).about(name);
-            found.push(finding(FixedBy::You, *seconds, why));
-            continue;
-        }
-        let grace_left = wanted.grace_seconds.checked_sub(seconds.unwrap_or(0));
-        let (fixed_by, next) = match grace_left {
-            _ if no_quorum => {
-                (FixedBy::You, "start it: no server can be replaced without a quorum".to_owned())
-            }
-            _ if !wanted.heals => {
-                (FixedBy::You, format!("healing is off: start it. {}", advise_if_destroyed(name)))
-            }
-            _ if status.paused().is_some() => (
-                FixedBy::You,
-                "it is not replaced during the pause. Start it before the pause ends".to_owned(),
-            ),
-            // `spares` counts the live spares, and is no setting.
-            _ if wanted.spares == 0 => {
-                let next = "no machine can take its place: start it, or add one with muster invite";
-                (FixedBy::You, format!("{next}. {}", advise_if_destroyed(name)))
-            }
-            // Only servers check whether k3s still runs on a silent machine.
-            _ if status.node.role != Role::Server => {
-                let next = "if it is down, the servers replace it. For details, on a server: muster status";
-                (FixedBy::Muster, next.to_owned())
-            }
-            Some(left) if left > 0 => {
-                (FixedBy::Muster, format!("it will be replaced in {} at the earliest", format_duration(left)))
-            }
-            _ => (
-                FixedBy::Muster,
-                "it will be replaced once its Node has also been NotReady for healing.grace-s".to_owned(),
-            ),
-        };
-        let why = Why::new(Rule::ServerSilent, format!("{name} does not answer"), next).about(name);
-        found.push(finding(fixed_by, *seconds, why));
     }
     for &(name, seconds) in cluster.silent_agents.iter().filter(|agent| !cluster.is_rebooting(**agent)) {
         found.push(if status.has_just_started() {
@@ -233,6 +189,55 @@ fn add_machine_findings(status: &Status, context: &FindingContext, found: &mut V
         let fixed_by = if restarts_for_settings(status, name) { FixedBy::Muster } else { FixedBy::You };
         found.push(finding(fixed_by, None, Why::new(Rule::NodeNotReady, detail, next).about(name)));
     }
+    add_api_findings(context, found);
+    add_blocked_peer_findings(status, found);
+    if let Some(floating) = status.floating_address.as_ref().filter(|floating| floating.holder.is_none()) {
+        let detail = format!("no server is known to hold {}", floating.address);
+        let next = "a server takes it within seconds; if not, run muster why on the servers";
+        found.push(finding(FixedBy::Muster, None, Why::new(Rule::FloatingAddressFree, detail, next)));
+    }
+}
+
+fn describe_silent_server(status: &Status, cluster: &ClusterSummary, server: SilentMachine) -> Finding {
+    let (name, seconds) = server;
+    let is_quorum_lost = status.why.iter().any(|why| why.rule == Rule::QuorumLost);
+    if !is_quorum_lost && may_be_reloading(status, seconds) {
+        return describe_reload(Rule::ServerSilent, server);
+    }
+    if cluster.runs_without_muster(name) {
+        let detail = format!("{name} runs k3s, but its Muster does not answer");
+        let next = format!("it is not replaced. On {name}: systemctl start muster");
+        return finding(FixedBy::You, seconds, Why::new(Rule::ServerSilent, detail, next).about(name));
+    }
+    let live_spares = status.wanted.spares;
+    let (fixed_by, next) = if is_quorum_lost {
+        (FixedBy::You, "start it: no server can be replaced without a quorum".to_owned())
+    } else if !status.wanted.heals {
+        (FixedBy::You, format!("healing is off: start it. {}", advise_if_destroyed(name)))
+    } else if status.paused().is_some() {
+        (FixedBy::You, "it is not replaced during the pause. Start it before the pause ends".to_owned())
+    } else if live_spares == 0 {
+        let next = "no machine can take its place: start it, or add one with muster invite";
+        (FixedBy::You, format!("{next}. {}", advise_if_destroyed(name)))
+    } else {
+        (FixedBy::Muster, announce_replacement(status, seconds))
+    };
+    let detail = format!("{name} does not answer");
+    finding(fixed_by, seconds, Why::new(Rule::ServerSilent, detail, next).about(name))
+}
+
+fn announce_replacement(status: &Status, silent_seconds: Option<u64>) -> String {
+    // Only servers check whether k3s still runs on a silent machine.
+    if status.node.role != Role::Server {
+        return "if it is down, the servers replace it. For details, on a server: muster status".to_owned();
+    }
+    match status.wanted.grace_seconds.saturating_sub(silent_seconds.unwrap_or(0)) {
+        0 => "it will be replaced once its Node has also been NotReady for healing.grace-s".to_owned(),
+        grace_left => format!("it will be replaced in {} at the earliest", format_duration(grace_left)),
+    }
+}
+
+fn add_api_findings(context: &FindingContext, found: &mut Vec<Finding>) {
     let any_api_is_ready = context.takes_requests.values().any(|is_ready| *is_ready);
     for (name, takes_requests) in &context.takes_requests {
         if !takes_requests {
@@ -242,6 +247,10 @@ fn add_machine_findings(status: &Status, context: &FindingContext, found: &mut V
             found.push(finding(FixedBy::Muster, None, Why::new(Rule::ApiNotReady, detail, next)));
         }
     }
+}
+
+/// Adds the findings about live peers that cannot serve, or whose request to leave was refused.
+fn add_blocked_peer_findings(status: &Status, found: &mut Vec<Finding>) {
     for peer in status.peers.iter().filter(|peer| peer.live && !peer.why.is_empty() && !peer.has_left()) {
         let fixed_by = match peer.phase {
             Phase::Parked => FixedBy::You,
@@ -250,6 +259,7 @@ fn add_machine_findings(status: &Status, context: &FindingContext, found: &mut V
             _ => continue,
         };
         let detail = format!("{} is {}: {}", peer.name, peer.phase, peer.why);
+        // A name that two machines share does not say where to go.
         let place =
             if peer.why == Rule::DuplicateName { peer.address.to_string() } else { peer.name.clone() };
         let condition = if fixed_by == FixedBy::Muster { "if it lasts, " } else { "" };
@@ -257,17 +267,13 @@ fn add_machine_findings(status: &Status, context: &FindingContext, found: &mut V
         found.push(finding(fixed_by, None, Why::new(Rule::MachineWaits, detail, next).about(&peer.name)));
     }
     for peer in status.peers.iter().filter(|peer| peer.live) {
-        if let Some(refusal) = find_lasting_blocker(peer).filter(|blocker| blocker.rule == Rule::LeaveRefused)
+        if let Some(refusal) = find_lasting_blocker(peer)
+            && refusal.rule == Rule::LeaveRefused
         {
             let detail = format!("{} was {}", peer.name, brief(&refusal.detail));
             let why = Why::new(Rule::LeaveRefused, detail, format!("run muster why on {}", peer.name));
             found.push(finding(FixedBy::You, None, why));
         }
-    }
-    if let Some(floating) = status.floating_address.as_ref().filter(|floating| floating.holder.is_none()) {
-        let detail = format!("no server is known to hold {}", floating.address);
-        let next = "a server takes it within seconds; if not, run muster why on the servers";
-        found.push(finding(FixedBy::Muster, None, Why::new(Rule::FloatingAddressFree, detail, next)));
     }
 }
 
@@ -341,16 +347,6 @@ fn describe_unheard_agent(name: &str) -> Finding {
 /// Adds the findings about the number of servers and their spread over zones.
 fn add_topology_findings(status: &Status, found: &mut Vec<Finding>) {
     let wanted = status.wanted.servers;
-    // Count all live servers, not only voters. A non-voter is joining or has an etcd fault, and reports that itself.
-    let own_server =
-        (status.node.role == Role::Server).then_some((status.node.name.as_str(), status.node.zone.as_str()));
-    let peers = status.peers.iter().filter(|peer| peer.live);
-    let zone_by_server: BTreeMap<&str, &str> = peers
-        .clone()
-        .filter(|peer| peer.role == Role::Server)
-        .map(|peer| (peer.name.as_str(), peer.zone.as_str()))
-        .chain(own_server)
-        .collect();
     // Servers with an external database need no quorum: one of two is enough.
     if wanted > 0 && wanted.is_multiple_of(2) && status.vitals.datastore.is_none() {
         let detail =
@@ -358,56 +354,75 @@ fn add_topology_findings(status: &Status, found: &mut Vec<Finding>) {
         let next = format!("on a server: muster up --servers {}", wanted + 1);
         found.push(finding(FixedBy::You, None, Why::new(Rule::ServersEven, detail, next)));
     }
-    // A silent server has its own finding.
-    let silent = found
-        .iter()
-        .filter(|finding| finding.why.has_any_rule(&[Rule::ServerSilent, Rule::Rebooting]))
-        .count();
-    // Without a quorum, or with a full database, no machine can join.
-    let blocks_joins = |why: &Why| why.rule == Rule::QuorumLost || why.rule == Rule::K3sEtcdAlarm;
-    let alarm = status.vitals.etcd.as_ref().is_some_and(|etcd| !etcd.alarms.is_empty());
-    let joins_are_blocked = alarm || status.why.iter().any(blocks_joins);
-    let lacks_servers = !status.has_just_started() && zone_by_server.len() + silent < wanted;
+
+    // Count all live servers, not only voters. A non-voter is joining or has an etcd fault, and reports that itself.
+    let mut zone_by_server: BTreeMap<&str, &str> = BTreeMap::new();
+    for peer in status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server) {
+        zone_by_server.insert(&peer.name, &peer.zone);
+    }
+    if status.node.role == Role::Server {
+        zone_by_server.insert(&status.node.name, &status.node.zone);
+    }
+
     if status.only_watches() {
-        let is_unseen = |name: &&str| {
-            !zone_by_server.contains_key(name) && status.peers.iter().all(|peer| peer.name != *name)
-        };
-        let unseen: Vec<&str> = status.k3s.voters.keys().map(String::as_str).filter(is_unseen).collect();
-        if !unseen.is_empty() {
-            let detail = format!("Muster does not see these servers: {}", listed(&unseen));
-            let next = "for each: muster invite | ssh root@ADDRESS sh";
-            found.push(finding(FixedBy::You, None, Why::new(Rule::AdoptionWatching, detail, next)));
-        }
-    } else if lacks_servers && !joins_are_blocked {
-        let (fixed_by, next) = match status.wanted.spares {
-            0 => (FixedBy::You, "add a machine. On a server: muster invite | ssh root@ADDRESS sh"),
-            _ if status.paused().is_some() => (FixedBy::Muster, "an agent is promoted after the pause"),
-            _ => (FixedBy::Muster, "an agent is promoted"),
-        };
-        let detail = format!("the cluster has {} of {wanted} servers", zone_by_server.len());
-        found.push(finding(fixed_by, None, Why::new(Rule::ServersMissing, detail, next)));
+        found.extend(find_servers_without_muster(status, &zone_by_server));
+    } else {
+        // A silent server has its own finding, so it does not count as missing.
+        let silence_rules = [Rule::ServerSilent, Rule::Rebooting];
+        let silent = found.iter().filter(|finding| finding.why.has_any_rule(&silence_rules)).count();
+        found.extend(find_missing_servers(status, zone_by_server.len(), silent));
     }
-    let own_zone = Some(status.node.zone.as_str());
-    let zones: BTreeSet<&str> =
-        peers.map(|peer| peer.zone.as_str()).chain(own_zone).filter(|zone| !zone.is_empty()).collect();
-    let server_zones: BTreeSet<&str> = zone_by_server.values().copied().collect();
-    let could_spread = zone_by_server.len() > 1 && zones.len() > 1;
+    found.extend(find_servers_in_one_zone(status, &zone_by_server));
+}
+
+fn find_servers_without_muster(status: &Status, zone_by_server: &BTreeMap<&str, &str>) -> Option<Finding> {
+    let is_peer = |name: &str| status.peers.iter().any(|peer| peer.name == name);
+    let is_unseen = |name: &&str| !zone_by_server.contains_key(name) && !is_peer(name);
+    let unseen: Vec<&str> = status.k3s.voters.keys().map(String::as_str).filter(is_unseen).collect();
+    if unseen.is_empty() {
+        return None;
+    }
+    let detail = format!("Muster does not see these servers: {}", listed(&unseen));
+    let next = "for each: muster invite | ssh root@ADDRESS sh";
+    Some(finding(FixedBy::You, None, Why::new(Rule::AdoptionWatching, detail, next)))
+}
+
+fn find_missing_servers(status: &Status, live: usize, silent: usize) -> Option<Finding> {
+    let wanted = status.wanted.servers;
+    // Without a quorum, or with a full database, no machine can join.
+    let joins_are_blocked = status.vitals.etcd.as_ref().is_some_and(|etcd| !etcd.alarms.is_empty())
+        || status.why.iter().any(|why| why.rule == Rule::QuorumLost || why.rule == Rule::K3sEtcdAlarm);
+    if live + silent >= wanted || status.has_just_started() || joins_are_blocked {
+        return None;
+    }
+    let (fixed_by, next) = match status.wanted.spares {
+        0 => (FixedBy::You, "add a machine. On a server: muster invite | ssh root@ADDRESS sh"),
+        _ if status.paused().is_some() => (FixedBy::Muster, "an agent is promoted after the pause"),
+        _ => (FixedBy::Muster, "an agent is promoted"),
+    };
+    let detail = format!("the cluster has {live} of {wanted} servers");
+    Some(finding(fixed_by, None, Why::new(Rule::ServersMissing, detail, next)))
+}
+
+fn find_servers_in_one_zone(status: &Status, zone_by_server: &BTreeMap<&str, &str>) -> Option<Finding> {
+    let zone = *zone_by_server.values().next()?;
     // A server without a zone may be anywhere.
-    let named_zone = server_zones.first().filter(|zone| !zone.is_empty());
-    if could_spread
-        && server_zones.len() == 1
-        && let Some(zone) = named_zone
-    {
-        let detail = format!("all servers are in zone {zone}: if it fails, so does the cluster");
-        let next = "on one server alone: muster leave --yes. When a machine of another zone has taken its place, on the same one: \
-                    muster leave --cancel";
-        found.push(finding(FixedBy::You, None, Why::new(Rule::ServersInOneZone, detail, next)));
+    let share_zone = !zone.is_empty() && zone_by_server.values().all(|other| *other == zone);
+    let is_other_zone = |other: &str| !other.is_empty() && other != zone;
+    let has_other_zone = is_other_zone(&status.node.zone)
+        || status.peers.iter().any(|peer| peer.live && is_other_zone(&peer.zone));
+    if zone_by_server.len() < 2 || !share_zone || !has_other_zone {
+        return None;
     }
+    let detail = format!("all servers are in zone {zone}: if it fails, so does the cluster");
+    let next = "on one server alone: muster leave --yes. When a machine of another zone has taken its place, on the same one: \
+                muster leave --cancel";
+    Some(finding(FixedBy::You, None, Why::new(Rule::ServersInOneZone, detail, next)))
 }
 
 /// Whether no server serves because the database does not answer. If only one server cannot reach it, that
 /// server's network may be the cause.
-fn is_database_away(status: &Status) -> bool {
+fn is_database_down(status: &Status) -> bool {
     let live = || status.peers.iter().filter(|peer| peer.live);
     let reported_here = status.why.iter().any(|why| why.rule == DATABASE_DOWN);
     let any_server_serves = live().any(|peer| peer.role == Role::Server && peer.phase == Phase::Serving);

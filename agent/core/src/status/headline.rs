@@ -28,40 +28,45 @@ pub fn find_store_failure(status: &Status) -> Option<&Why> {
 }
 
 fn describe_state(status: &Status) -> String {
-    let (rule, detail) = status.why.first().map_or(("", ""), |why| (&*why.rule, &*why.detail));
     let name = &status.node.name;
-    if *rule == Rule::QuorumLost {
+    let main_reason = status.why.first();
+    let is_due_to = |rule: Rule| main_reason.is_some_and(|why| why.rule == rule);
+    let detail = main_reason.map_or("", |why| &*why.detail);
+
+    if is_due_to(Rule::QuorumLost) {
         // Name only this machine, because the other servers may have a quorum behind a broken network.
         return format!("{name} has no quorum: {detail}");
     }
-    if *rule == Rule::NoServerLive && status.phase == Phase::Degraded {
-        return detail.replacen("no server", "No server", 1);
-    }
     match status.phase {
-        Phase::Parked if *rule == Rule::LeftCluster => format!("{name} has left the cluster: {detail}"),
+        // The detail is the whole headline, and only needs a capital letter.
+        Phase::Degraded if is_due_to(Rule::NoServerLive) => detail.replacen("no server", "No server", 1),
+        Phase::Parked if is_due_to(Rule::LeftCluster) => format!("{name} has left the cluster: {detail}"),
         Phase::Parked => format!("{name} is waiting for you: {detail}"),
-        Phase::Unknown | Phase::Serving | Phase::Degraded => {
-            let cluster = ClusterSummary::of(status);
-            if let Some(text) = cluster.describe_silent_servers() {
-                text
-            } else if status.phase == Phase::Degraded && !detail.is_empty() {
-                format!("{name} is degraded: {detail}")
-            } else if let Some(why) = status.why.iter().find(|why| why.rule == Rule::PodsDoNotStart) {
-                let machine = why.machine.as_deref().unwrap_or("a machine");
-                format!("{}; {machine} fails its pod test", cluster.describe_counts())
-            } else {
-                cluster.describe_counts()
-            }
-        }
+        Phase::Unknown | Phase::Serving | Phase::Degraded => describe_running_cluster(status, detail),
+        // Only a cluster that exists has a birth certificate.
         _ if status.certificate.is_none() => {
-            format!(
-                "There is no cluster here yet: {}",
-                describe_awaited_founders(status).as_deref().unwrap_or(detail)
-            )
+            let cause = describe_awaited_founders(status).unwrap_or_else(|| detail.to_owned());
+            format!("There is no cluster here yet: {cause}")
         }
         Phase::Founding => format!("The cluster is starting: {detail}"),
         _ => format!("{name} is joining the cluster: {detail}"),
     }
+}
+
+/// `detail` is the main reason for this machine's phase, and may be empty.
+fn describe_running_cluster(status: &Status, detail: &str) -> String {
+    let cluster = ClusterSummary::of(status);
+    if let Some(text) = cluster.describe_silent_servers() {
+        return text;
+    }
+    if status.phase == Phase::Degraded && !detail.is_empty() {
+        return format!("{} is degraded: {detail}", status.node.name);
+    }
+    if let Some(why) = status.why.iter().find(|why| why.rule == Rule::PodsDoNotStart) {
+        let machine = why.machine.as_deref().unwrap_or("a machine");
+        return format!("{}; {machine} fails its pod test", cluster.describe_counts());
+    }
+    cluster.describe_counts()
 }
 
 /// How long listed founders may be missing before that looks like a fault. An operator starts them one by one.
@@ -79,9 +84,12 @@ pub fn describe_awaited_founders(status: &Status) -> Option<String> {
     let is_up = |founder| live().chain(status.node.address).any(|address| address == founder);
     let missing = status.wanted.founders.iter().filter(|founder| !is_up(**founder));
     let missing: Vec<String> = missing.map(ToString::to_string).collect();
-    let (last, others) = missing.split_last()?;
-    let and = if others.is_empty() { "" } else { " and " };
-    Some(format!("waiting for {}{and}{last}. Run the same command there", others.join(", ")))
+    let addresses = match missing.as_slice() {
+        [] => return None,
+        [only] => only.clone(),
+        [others @ .., last] => format!("{} and {last}", others.join(", ")),
+    };
+    Some(format!("waiting for {addresses}. Run the same command there"))
 }
 
 /// A node and for how many seconds it has been silent, where that is known.
@@ -118,57 +126,64 @@ pub struct ClusterSummary<'a> {
 
 impl<'a> ClusterSummary<'a> {
     pub fn of(status: &'a Status) -> Self {
-        let is_server = status.node.role == Role::Server;
-        let own_name = status.node.name.as_str();
-        let votes = status.k3s.voter == Some(true);
         let mut cluster = Self {
             status,
-            voting_servers: usize::from(is_server && votes),
-            unconfirmed_servers: Vec::from_iter((is_server && !votes).then_some(own_name)),
-            agents: usize::from(status.node.role == Role::Agent),
+            voting_servers: 0,
+            unconfirmed_servers: Vec::new(),
+            agents: 0,
             balancers: usize::from(status.node.balances),
-            not_ready: Vec::from_iter((status.k3s.ready == Some(false)).then_some(own_name)),
+            not_ready: Vec::new(),
             joining: Vec::new(),
             silent_servers: Vec::new(),
             silent_agents: Vec::new(),
         };
+        cluster.add_live(&status.node.name, status.node.role, status.k3s.voter, status.k3s.ready);
         for peer in status.peers.iter().filter(|peer| !peer.in_other_cluster) {
-            let name = peer.name.as_str();
-            if peer.live && peer.phase == Phase::Joining {
-                cluster.joining.push(name);
-            }
-            if !matches!(peer.phase, Phase::Serving | Phase::Degraded) {
-                continue;
-            }
-            if peer.live {
-                match peer.role {
-                    Role::Server if peer.voter == Some(true) => cluster.voting_servers += 1,
-                    Role::Server => cluster.unconfirmed_servers.push(name),
-                    Role::Agent => cluster.agents += 1,
-                    Role::Undecided | Role::Unknown => {}
+            match peer.phase {
+                Phase::Joining if peer.live => cluster.joining.push(&peer.name),
+                Phase::Serving | Phase::Degraded if peer.live => {
+                    cluster.add_live(&peer.name, peer.role, peer.voter, peer.ready);
+                    cluster.balancers += usize::from(peer.balances);
                 }
-                cluster.balancers += usize::from(peer.balances);
-                if peer.ready == Some(false) {
-                    cluster.not_ready.push(name);
-                }
-                continue;
-            }
-            let is_expected_back = peer.why != Rule::Leaving && !is_superseded(status, peer);
-            if is_expected_back && peer.role == Role::Server {
-                cluster.silent_servers.push((name, peer.silent_seconds));
-            } else if is_expected_back {
-                cluster.silent_agents.push((name, peer.silent_seconds));
+                Phase::Serving | Phase::Degraded => cluster.add_silent(peer),
+                _ => {}
             }
         }
-        // Gossip still knows replaced servers for a while, and they must not count as silent. etcd's members tell
-        // which were replaced. Without that list, assume that all were once enough servers are up.
-        let knows_etcd_members = is_server && status.vitals.datastore.is_none();
-        if knows_etcd_members {
-            cluster.silent_servers.retain(|(name, _)| status.k3s.voters.contains_key(*name));
-        } else if cluster.voting_servers >= status.wanted.servers {
-            cluster.silent_servers.clear();
-        }
+        cluster.drop_replaced_servers();
         cluster
+    }
+
+    fn add_live(&mut self, name: &'a str, role: Role, is_voter: Option<bool>, is_ready: Option<bool>) {
+        match role {
+            Role::Server if is_voter == Some(true) => self.voting_servers += 1,
+            Role::Server => self.unconfirmed_servers.push(name),
+            Role::Agent => self.agents += 1,
+            Role::Undecided | Role::Unknown => {}
+        }
+        if is_ready == Some(false) {
+            self.not_ready.push(name);
+        }
+    }
+
+    /// Adds a silent peer, unless it is not expected back.
+    fn add_silent(&mut self, peer: &'a StatusPeer) {
+        if peer.why == Rule::Leaving || is_superseded(self.status, peer) {
+            return;
+        }
+        let list = if peer.role == Role::Server { &mut self.silent_servers } else { &mut self.silent_agents };
+        list.push((peer.name.as_str(), peer.silent_seconds));
+    }
+
+    /// Gossip still knows a replaced server for a while, but it must not count as silent.
+    fn drop_replaced_servers(&mut self) {
+        let status = self.status;
+        let knows_etcd_members = status.node.role == Role::Server && status.vitals.datastore.is_none();
+        if knows_etcd_members {
+            self.silent_servers.retain(|(name, _)| status.k3s.voters.contains_key(*name));
+        } else if self.voting_servers >= status.wanted.servers {
+            // Enough servers are up, so assume that all the silent ones were replaced.
+            self.silent_servers.clear();
+        }
     }
 
     /// Whether a silent machine had asked for a reboot, and is not overdue.
@@ -185,89 +200,125 @@ impl<'a> ClusterSummary<'a> {
     fn describe_silent_servers(&self) -> Option<String> {
         let silence = describe_silence(&self.silent_servers)?;
         let wanted = &self.status.wanted;
+        let is_one = self.silent_servers.len() == 1;
+
+        if is_one && self.is_rebooting(self.silent_servers[0]) {
+            return Some(format!("{silence}; it had asked for a reboot"));
+        }
+        if self.silent_servers.iter().all(|(name, _)| self.runs_without_muster(name)) {
+            return Some(format!("Muster on {silence}; k3s still runs there"));
+        }
+        if !wanted.heals {
+            return Some(format!("{silence}. Healing is off: start {}", if is_one { "it" } else { "them" }));
+        }
+        // Nothing is replaced during a pause, which `headline` mentions.
+        if self.status.paused().is_some() {
+            return Some(silence);
+        }
+        if wanted.spares == 0 {
+            return Some(format!("{silence}, and no machine can take over: start one"));
+        }
+        // Servers carry out the replacement, so only they predict it.
+        if self.status.node.role != Role::Server {
+            return Some(silence);
+        }
+
         let longest_silence =
             self.silent_servers.iter().filter_map(|(_, seconds)| *seconds).max().unwrap_or(0);
-        let (it, is) = if self.silent_servers.len() == 1 { ("it", "is") } else { ("they", "are") };
-        let grace_left = wanted.grace_seconds.checked_sub(longest_silence);
-        Some(match grace_left {
-            _ if matches!(*self.silent_servers, [one] if self.is_rebooting(one)) => {
-                format!("{silence}; it had asked for a reboot")
-            }
-            _ if self.silent_servers.iter().all(|(name, _)| self.runs_without_muster(name)) => {
-                format!("Muster on {silence}; k3s still runs there")
-            }
-            _ if !wanted.heals => {
-                format!("{silence}. Healing is off: start {}", if it == "it" { "it" } else { "them" })
-            }
-            _ if self.status.paused().is_some() => silence,
-            _ if wanted.spares == 0 => format!("{silence}, and no machine can take over: start one"),
-            _ if self.status.node.role != Role::Server => silence,
-            Some(left) if left > 0 => {
-                format!("{silence}; {it} will be replaced in {} at the earliest", format_duration(left))
-            }
-            _ => format!("{silence}; {it} {is} replaced once Kubernetes reports the same"),
+        let grace_left = wanted.grace_seconds.saturating_sub(longest_silence);
+        let (subject, verb) = if is_one { ("it", "is") } else { ("they", "are") };
+        Some(if grace_left > 0 {
+            format!(
+                "{silence}; {subject} will be replaced in {} at the earliest",
+                format_duration(grace_left)
+            )
+        } else {
+            format!("{silence}; {subject} {verb} replaced once Kubernetes reports the same")
         })
     }
 
     /// The normal headline: the numbers of servers and agents, followed by the machines that are not healthy.
     fn describe_counts(&self) -> String {
         let live_servers = self.voting_servers + self.unconfirmed_servers.len();
-        let voters = self.status.k3s.voters.len();
-        if self.status.only_watches() && live_servers < voters {
-            return format!("Muster watches {live_servers} of {voters} servers; invite the others");
+        let etcd_voters = self.status.k3s.voters.len();
+        if self.status.only_watches() && live_servers < etcd_voters {
+            return format!("Muster watches {live_servers} of {etcd_voters} servers; invite the others");
         }
-        let wanted = self.status.wanted.servers.max(self.voting_servers);
-        let mut text = format!("Control plane: {} of {wanted} up", self.voting_servers);
-        for (count, what) in [(self.agents, "agent"), (self.balancers, "balancer")] {
-            if count > 0 {
-                text.push_str(&format!("; {}", counted(count, what)));
-            }
+
+        let wanted_servers = self.status.wanted.servers.max(self.voting_servers);
+        let mut parts = vec![format!("Control plane: {} of {wanted_servers} up", self.voting_servers)];
+        if self.agents > 0 {
+            parts.push(counted(self.agents, "agent"));
         }
-        let mut members = self.status.machines();
-        // Use Kubernetes's list of unready Nodes only for non-members, because a member's own report is newer.
-        let unready_nodes = self.status.vitals.not_ready.iter().map(String::as_str);
-        let non_members = unready_nodes.filter(|name| members.iter().all(|member| member.name != *name));
-        // A non-member that gossip still knows was just removed, and is not reported. The others run no Muster.
-        let (removed, without_muster): (Vec<&str>, Vec<&str>) =
-            non_members.partition(|name| self.status.peers.iter().any(|peer| peer.name == *name));
-        let not_ready: Vec<&str> = self.not_ready.iter().copied().chain(without_muster).collect();
-        members.retain(StatusPeer::runs_k3s);
-        let all_ready = self.joining.is_empty()
-            && removed.is_empty()
-            && members.iter().all(|member| member.state() == "Ready");
-        match not_ready[..] {
-            [] if all_ready => text.push_str("; all nodes Ready"),
-            [] => {}
-            [one] => text.push_str(&format!("; {one} is not Ready")),
-            ref several => text.push_str(&format!("; not Ready: {}", listed(several))),
+        if self.balancers > 0 {
+            parts.push(counted(self.balancers, "balancer"));
         }
-        let is_already_named =
-            |name: &str| self.not_ready.contains(&name) || self.unconfirmed_servers.contains(&name);
-        let degraded =
-            members.iter().filter(|member| member.state() == "degraded" && !is_already_named(&member.name));
-        match degraded.map(|member| &*member.name).collect::<Vec<_>>()[..] {
-            [] => {}
-            [one] => text.push_str(&format!("; {one} is degraded")),
-            ref several => text.push_str(&format!("; degraded: {}", listed(several))),
-        }
-        if let Some(silence) = describe_silence(&self.silent_agents) {
-            text.push_str(&format!("; {silence}"));
-        }
-        if self.voting_servers < wanted && !self.unconfirmed_servers.is_empty() {
+
+        let members = self.status.machines();
+        parts.extend(self.describe_readiness(&members));
+        parts.extend(self.describe_degraded(&members));
+        parts.extend(describe_silence(&self.silent_agents));
+        if self.voting_servers < wanted_servers && !self.unconfirmed_servers.is_empty() {
             let names = self.unconfirmed_servers.join(", ");
-            let is = if self.unconfirmed_servers.len() == 1 { "is" } else { "are" };
-            text.push_str(&format!("; {names} {is} not confirmed to be up"));
+            let verb = if self.unconfirmed_servers.len() == 1 { "is" } else { "are" };
+            parts.push(format!("{names} {verb} not confirmed to be up"));
         }
-        match &*self.joining {
-            [] if self.voting_servers + self.unconfirmed_servers.len() >= wanted => {}
+        match self.joining.as_slice() {
+            [] if live_servers >= wanted_servers => {}
             [] if self.status.has_just_started() => {
-                text.push_str("; Muster has just started here and has not heard from every machine yet");
+                parts
+                    .push("Muster has just started here and has not heard from every machine yet".to_owned());
             }
-            [] => text.push_str("; start another machine"),
-            [one] => text.push_str(&format!("; {one} is joining")),
-            several => text.push_str(&format!("; {} are joining", listed(several))),
+            [] => parts.push("start another machine".to_owned()),
+            [one] => parts.push(format!("{one} is joining")),
+            several => parts.push(format!("{} are joining", listed(several))),
         }
-        text
+        parts.join("; ")
+    }
+
+    /// Names the nodes that are not Ready, or says that all are. `None` if neither applies, as during a join.
+    fn describe_readiness(&self, members: &[StatusPeer]) -> Option<String> {
+        let mut not_ready: Vec<&str> = self.not_ready.clone();
+        let mut has_removed_node = false;
+        // The Nodes that Kubernetes lists as not Ready.
+        for name in &self.status.vitals.not_ready {
+            if members.iter().any(|member| member.name == *name) {
+                // A member's own report is newer, and has been counted already.
+                continue;
+            }
+            if self.status.peers.iter().any(|peer| peer.name == *name) {
+                // Gossip still knows the machine, so it was just removed. That is not worth reporting.
+                has_removed_node = true;
+            } else {
+                // The Node runs no Muster.
+                not_ready.push(name);
+            }
+        }
+
+        let are_members_ready =
+            members.iter().filter(|member| member.runs_k3s()).all(|member| member.state() == "Ready");
+        let are_all_ready = are_members_ready && self.joining.is_empty() && !has_removed_node;
+        match not_ready.as_slice() {
+            [] if are_all_ready => Some("all nodes Ready".to_owned()),
+            [] => None,
+            [one] => Some(format!("{one} is not Ready")),
+            several => Some(format!("not Ready: {}", listed(several))),
+        }
+    }
+
+    /// Names the degraded nodes that no other part of the headline names.
+    fn describe_degraded(&self, members: &[StatusPeer]) -> Option<String> {
+        let degraded: Vec<&str> = members
+            .iter()
+            .filter(|member| member.runs_k3s() && member.state() == "degraded")
+            .map(|member| member.name.as_str())
+            .filter(|name| !self.not_ready.contains(name) && !self.unconfirmed_servers.contains(name))
+            .collect();
+        match degraded.as_slice() {
+            [] => None,
+            [one] => Some(format!("{one} is degraded")),
+            several => Some(format!("degraded: {}", listed(several))),
+        }
     }
 }
 

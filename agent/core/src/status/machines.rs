@@ -10,17 +10,18 @@ impl Status {
     /// Servers come first, then the order is by name.
     pub fn machines(&self) -> Vec<StatusPeer> {
         let cluster = ClusterSummary::of(self);
-        let is_expected_back = |peer: &StatusPeer| match peer.phase {
-            _ if peer.has_left() || peer.why == Rule::Leaving => false,
-            // Another machine has used its name since, as after `muster reset`.
-            _ if is_superseded(self, peer) => false,
+        let is_expected_back = |peer: &StatusPeer| {
+            let is_leaving = peer.has_left() || peer.why == Rule::Leaving;
             // A machine in an autoscaling group's warm pool is stopped on purpose.
-            _ if peer.why == Rule::WarmPool => false,
-            // Gossip still knows a server for a while after its replacement. `silent_servers` leaves those out.
-            Phase::Serving | Phase::Degraded if peer.role == Role::Server => {
-                cluster.silent_servers.iter().any(|(name, _)| *name == peer.name)
+            let is_in_warm_pool = peer.why == Rule::WarmPool;
+            if is_leaving || is_in_warm_pool || is_superseded(self, peer) {
+                return false;
             }
-            _ => true,
+            if peer.role == Role::Server && matches!(peer.phase, Phase::Serving | Phase::Degraded) {
+                // Gossip still knows a server for a while after its replacement. `silent_servers` leaves those out.
+                return cluster.silent_servers.iter().any(|(name, _)| *name == peer.name);
+            }
+            true
         };
         let others = self.peers.iter().filter(|peer| peer.live || is_expected_back(peer));
         let mut all: Vec<StatusPeer> = others.cloned().chain([self.own_as_peer()]).collect();
@@ -69,8 +70,13 @@ impl StatusPeer {
     }
 
     /// A sort key for machines that share a name, as after a reset: the most recently heard machine sorts first.
+    /// On a tie, a machine that has left comes first, and then the ID decides.
     pub fn recency_key(&self) -> (bool, u64, bool, &str) {
-        (!self.live, self.silent_seconds.unwrap_or(u64::MAX), !self.has_left(), &self.id)
+        // `false` sorts before `true`.
+        let is_silent = !self.live;
+        let silent_seconds = self.silent_seconds.unwrap_or(u64::MAX);
+        let has_stayed = !self.has_left();
+        (is_silent, silent_seconds, has_stayed, &self.id)
     }
 
     /// The facts that decide whether the machine is ready. The status has no field for a peer's API, so the phase
@@ -121,6 +127,7 @@ impl StatusPeer {
     /// Servers come first, and node2 comes before node10.
     pub fn sort_key(&self) -> (bool, String, usize, String) {
         let stem = self.name.trim_end_matches(|c: char| c.is_ascii_digit());
+        // Of two names with the same stem, the longer one has more digits, and so the greater number.
         (self.role != Role::Server, stem.to_owned(), self.name.len(), self.name.clone())
     }
 }

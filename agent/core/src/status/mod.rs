@@ -253,9 +253,12 @@ pub struct StatusSummary {
 
 impl StatusSummary {
     /// Parses a status. `None` if the text is not a status of any version.
-    pub fn read(text: &str) -> Option<Self> {
-        let value: Value = serde_json::from_str(text).ok()?;
-        value.as_object()?;
+    pub fn read(json: &str) -> Option<Self> {
+        let value: Value = serde_json::from_str(json).ok()?;
+        if !value.is_object() {
+            return None;
+        }
+
         let text = |value: &Value| value.as_str().map(str::to_owned);
         // The short form has one reason instead of a list.
         let why = if value["why"].is_array() { &value["why"][0] } else { &value["why"] };
@@ -317,7 +320,8 @@ impl Status {
     /// After this time Muster has usually received gossip from the servers.
     const SERVERS_HEARD: Duration = Duration::from_secs(10);
 
-    /// Whether another tool's k3s is not taken over yet, and only watched. Other nodes may then lack Muster.
+    /// Whether Muster only watches a k3s that another tool installed, and has not taken it over yet. Other nodes may
+    /// then lack Muster.
     pub fn only_watches(&self) -> bool {
         self.node.adoption.as_ref().is_some_and(|adoption| adoption.watched)
     }
@@ -335,7 +339,9 @@ impl Status {
     }
 
     fn has_run_less_than(&self, age: Duration) -> bool {
-        self.timeline.last().is_some_and(|last| last.at_seconds + last.seconds < age.as_secs_f64())
+        let Some(current_phase) = self.timeline.last() else { return false };
+        let uptime_seconds = current_phase.at_seconds + current_phase.seconds;
+        uptime_seconds < age.as_secs_f64()
     }
 }
 

@@ -14,7 +14,7 @@ use crate::types::{Instant, Rule, Why, brief};
 const ALERT_DELAY: Duration = Duration::from_secs(180);
 /// A finding that returns within this time has not ended.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
-/// A message must be short, because Uptime Kuma receives it in a URL.
+/// The most findings in one message. It must be short, because Uptime Kuma receives it in a URL.
 const MAX_FINDINGS: usize = 3;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,9 +97,11 @@ fn describe(status: &Status, reasons: &[&Why]) -> String {
 /// that are serving.
 pub fn is_sender(status: &Status) -> bool {
     let own = status.own_as_peer();
-    let mut servers = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
-    // `false` sorts first, so a server that serves ranks before one that does not.
-    own.role == Role::Server && servers.all(|peer| (!own.serves(), &own.id) < (!peer.serves(), &peer.id))
+    if own.role != Role::Server {
+        return false;
+    }
+    let mut other_servers = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
+    other_servers.all(|peer| if own.serves() == peer.serves() { own.id < peer.id } else { own.serves() })
 }
 
 #[cfg(test)]

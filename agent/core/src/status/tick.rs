@@ -15,8 +15,9 @@ use crate::decide::founding::annul;
 use crate::decide::heal::Reach;
 use crate::decide::recover::preview_recovery;
 use crate::decide::{Observed, Plan, UnitSeen, Waits, precedence};
+use crate::engine::{OwnFacts, build_claim};
 use crate::feature::GateScope;
-use crate::gossip::{Claim, GossipCounters, Role, WantedRole};
+use crate::gossip::{Claim, GossipCounters, Peer, Role, WantedRole};
 use crate::ledger::{Data, Record};
 use crate::types::version::Version;
 use crate::types::{Known, Pause, Phase, Why, brief};
@@ -24,12 +25,6 @@ use crate::types::{Known, Pause, Phase, Why, brief};
 /// How old the answer to a probe of a peer's k3s can be. The answer counts only once the peer's gossip has been
 /// silent for this long, because it could otherwise date from before the peer lost power.
 const MAX_PROBE_AGE: Duration = Duration::from_secs(12);
-
-/// Whether a restore or a recovery has split the cluster, and this peer runs in the other half. A non-voter of our
-/// era does not count, because it may be an agent that has not heard of the recovery yet.
-fn is_in_other_cluster(record: &Record, peer: &Claim) -> bool {
-    (peer.votes() || peer.era != record.era) && precedence::compare(record, peer).is_rival()
-}
 
 /// The part of a status that follows from a tick and the settings. The engine adds the rest.
 pub fn status(
@@ -40,14 +35,18 @@ pub fn status(
     settings: &Settings,
     k3s_version: String,
 ) -> Status {
-    let if_known = |known: &Known<bool>| known.yes().copied();
-    let unit = if plan.role == Role::Agent { &seen.k3s.agent_unit } else { &seen.k3s.server_unit };
-    let is_server = plan.role == Role::Server;
-    let silent_seconds =
-        |claim: &Claim| Some((seen.now - *seen.heal.since.silent.get(&claim.owner)?).as_secs());
+    let own_claim = build_claim(seen, settings, plan, &seen.record, OwnFacts::default());
     let pause = describe_pause(seen);
-    let pause_warning = pause.iter().flat_map(StatusPause::reasons);
-    let own_claim = crate::engine::build_claim(seen, settings, plan, &seen.record, Default::default());
+    let host_warnings = pause
+        .iter()
+        .flat_map(StatusPause::reasons)
+        .chain(crate::decide::warnings::of_machine(seen))
+        .chain(crate::decide::warn_of_dead_seeds(seen, settings))
+        .collect();
+    // A parked status supplies the names, the reasons, and empty values for the fields that the engine adds.
+    let unknown_time = 0;
+    let defaults = parked_status(&settings.cluster, &seen.node.name, plan.why.clone(), unknown_time);
+
     let mut status = Status {
         node: StatusNode {
             agent: classify_agent(&own_claim),
@@ -65,78 +64,16 @@ pub fn status(
         },
         phase: plan.phase,
         since_seconds: seconds(timeline.time_in_phase(seen.now)),
-        // `host` holds the warnings about this machine.
-        host: pause_warning
-            .chain(crate::decide::warnings::of_machine(seen))
-            .chain(crate::decide::warn_of_dead_seeds(seen, settings))
-            .collect(),
+        host: host_warnings,
         awaited_upgrade: seen.view().explain_missing_version(Version::V0_8, GateScope::Servers),
-        removed: Vec::new(),
         pause,
         queue: queue::list(seen),
-        history: Vec::new(),
         certificate: record.certificate.clone(),
         recovery: record.recovery.clone().map(Box::new),
-        peers: seen
-            .peers
-            .peers
-            .values()
-            .map(|peer| StatusPeer {
-                id: peer.claim.owner.to_string(),
-                name: peer.claim.name.clone(),
-                address: peer.claim.address,
-                role: peer.claim.role,
-                phase: peer.claim.phase,
-                voter: peer.claim.voter,
-                ready: peer.claim.ready,
-                log: peer.claim.log,
-                in_other_cluster: peer.live && is_in_other_cluster(record, &peer.claim),
-                live: peer.live,
-                quiet: peer.is_polling,
-                silent_seconds: if peer.live { None } else { silent_seconds(&peer.claim) },
-                balances: peer.claim.balances,
-                agent: classify_agent(&peer.claim),
-                why: peer.claim.why.to_string(),
-                zone: peer.claim.zone.clone(),
-                pool: peer.claim.pool.clone(),
-                k3s_version: peer.claim.k3s_version.clone(),
-                k3s_next: peer.claim.restart.next.clone(),
-                unhealthy: peer.claim.restart.unhealthy.is_some(),
-                reboots: peer.claim.restart.reboot,
-                muster: peer.claim.restart.muster.clone(),
-                version: peer.claim.muster_version.as_deref().map(brief),
-                adoption: peer.claim.adoption.clone(),
-                receipts: peer.claim.receipts.clone(),
-            })
-            .collect(),
-        wanted: StatusWanted {
-            spares: seen.peers.live().chain([&own_claim]).filter(|claim| claim.is_spare()).count(),
-            k3s: record.wanted_upgrade().cloned(),
-            muster: None,
-            api: settings.api_addresses.clone(),
-            founders: match settings.founding {
-                FoundingMode::Auto => settings.listed_founders.iter().copied().collect(),
-                FoundingMode::Never => Vec::new(),
-            },
-            servers: crate::decide::count_wanted_servers(seen, settings),
-            heals: settings.healing.mode == HealingMode::Auto && record.pending_adoption_step().is_none(),
-            grace_seconds: settings.healing.grace.as_secs(),
-            backup_seconds: if settings.backups.on { settings.backups.every.as_secs() } else { 0 },
-        },
-        k3s: StatusK3s {
-            unit: unit_state(unit).to_owned(),
-            version: k3s_version,
-            next: seen.heal.restart.release.staged.clone(),
-            unhealthy: seen.heal.restart.health.find_obstacle().is_some(),
-            voter: if is_server { if_known(&seen.k3s.voter) } else { None },
-            ready: if_known(&seen.k3s.ready),
-            api: if is_server { if_known(&seen.k3s.api) } else { None },
-            without_muster: list_without_muster(seen),
-            local_claims: seen.condition.local_pvcs.clone(),
-            hold_volumes: crate::decide::heal::list_servers_holding_volumes(seen),
-            voters: if is_server { seen.voters().into_owned() } else { BTreeMap::new() },
-        },
-        // The objections that Muster would raise against each dangerous command, if it were given now.
+        peers: seen.peers.peers.values().map(|peer| describe_peer(seen, record, peer)).collect(),
+        wanted: describe_wanted(seen, record, settings, &own_claim),
+        k3s: describe_k3s(seen, plan.role, k3s_version),
+        // How Muster would answer each dangerous command, if it were given now.
         against: Some(StatusObjections {
             annulment: annul::list_objectors(seen),
             recovery: preview_recovery(seen),
@@ -145,13 +82,85 @@ pub fn status(
         discovery: seen.discovery.sources.clone(),
         timeline: timeline.list_phases(seen.now),
         gossip: seen.peers.counters,
-        // `parked_status` only supplies empty values for the remaining fields. 0 stands in for the time of writing.
-        ..parked_status(&settings.cluster, &seen.node.name, plan.why.clone(), 0)
+        ..defaults
     };
     for feature in seen.features.iter() {
         feature.show(seen.view(), &mut status);
     }
     status
+}
+
+fn describe_peer(seen: &Observed, record: &Record, peer: &Peer) -> StatusPeer {
+    let claim: &Claim = &peer.claim;
+    let silent_since = if peer.live { None } else { seen.heal.since.silent.get(&claim.owner) };
+    StatusPeer {
+        id: claim.owner.to_string(),
+        name: claim.name.clone(),
+        address: claim.address,
+        role: claim.role,
+        phase: claim.phase,
+        voter: claim.voter,
+        ready: claim.ready,
+        log: claim.log,
+        in_other_cluster: peer.live && is_in_other_cluster(record, claim),
+        live: peer.live,
+        quiet: peer.is_polling,
+        silent_seconds: silent_since.map(|since| (seen.now - *since).as_secs()),
+        balances: claim.balances,
+        agent: classify_agent(claim),
+        why: claim.why.to_string(),
+        zone: claim.zone.clone(),
+        pool: claim.pool.clone(),
+        k3s_version: claim.k3s_version.clone(),
+        k3s_next: claim.restart.next.clone(),
+        unhealthy: claim.restart.unhealthy.is_some(),
+        reboots: claim.restart.reboot,
+        muster: claim.restart.muster.clone(),
+        version: claim.muster_version.as_deref().map(brief),
+        adoption: claim.adoption.clone(),
+        receipts: claim.receipts.clone(),
+    }
+}
+
+/// Whether a restore or a recovery has split the cluster, and this peer runs in the other half. A non-voter of our
+/// era does not count, because it may be an agent that has not heard of the recovery yet.
+fn is_in_other_cluster(record: &Record, peer: &Claim) -> bool {
+    (peer.votes() || peer.era != record.era) && precedence::compare(record, peer).is_rival()
+}
+
+fn describe_wanted(seen: &Observed, record: &Record, settings: &Settings, own_claim: &Claim) -> StatusWanted {
+    StatusWanted {
+        spares: seen.peers.live().chain([own_claim]).filter(|claim| claim.is_spare()).count(),
+        k3s: record.wanted_upgrade().cloned(),
+        muster: None,
+        api: settings.api_addresses.clone(),
+        founders: match settings.founding {
+            FoundingMode::Auto => settings.listed_founders.iter().copied().collect(),
+            FoundingMode::Never => Vec::new(),
+        },
+        servers: crate::decide::count_wanted_servers(seen, settings),
+        heals: settings.healing.mode == HealingMode::Auto && record.pending_adoption_step().is_none(),
+        grace_seconds: settings.healing.grace.as_secs(),
+        backup_seconds: if settings.backups.on { settings.backups.every.as_secs() } else { 0 },
+    }
+}
+
+fn describe_k3s(seen: &Observed, role: Role, version: String) -> StatusK3s {
+    let unit = if role == Role::Agent { &seen.k3s.agent_unit } else { &seen.k3s.server_unit };
+    let is_server = role == Role::Server;
+    StatusK3s {
+        unit: unit_state(unit).to_owned(),
+        version,
+        next: seen.heal.restart.release.staged.clone(),
+        unhealthy: seen.heal.restart.health.find_obstacle().is_some(),
+        voter: if is_server { seen.k3s.voter.yes().copied() } else { None },
+        ready: seen.k3s.ready.yes().copied(),
+        api: if is_server { seen.k3s.api.yes().copied() } else { None },
+        without_muster: list_without_muster(seen),
+        local_claims: seen.condition.local_pvcs.clone(),
+        hold_volumes: crate::decide::heal::list_servers_holding_volumes(seen),
+        voters: if is_server { seen.voters().into_owned() } else { BTreeMap::new() },
+    }
 }
 
 /// Adds a note for the operator for each warning that should have resolved itself, but has exceeded its limit.
@@ -234,18 +243,18 @@ pub fn parked_status(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64
 fn describe_pause(seen: &Observed) -> Option<StatusPause> {
     let pause = seen.heal.pause.as_ref()?;
     let Pause { number, by, reason, cluster, .. } = &pause.order;
-    let names = |is_selected: &dyn Fn(&Claim) -> bool| -> Vec<String> {
-        seen.peers
-            .live_in(cluster)
-            .filter(|claim| is_selected(claim))
-            .map(|claim| claim.name.clone())
-            .collect()
-    };
-    // `None` if the peer has not received this order.
-    let is_over = |claim: &Claim| {
-        claim.restart.pause.as_ref().filter(|copy| copy.rank() == pause.order.rank()).map(|copy| copy.over)
-    };
     let in_force = pause.is_in_force();
+
+    let mut over_on = Vec::new();
+    let mut unaware = Vec::new();
+    for peer in seen.peers.live_in(cluster) {
+        let copy_of_order = peer.restart.pause.as_ref().filter(|copy| copy.rank() == pause.order.rank());
+        match copy_of_order {
+            Some(copy) if in_force && copy.over => over_on.push(peer.name.clone()),
+            None if peer.role == Role::Server => unaware.push(peer.name.clone()),
+            _ => {}
+        }
+    }
     Some(StatusPause {
         in_force,
         number: *number,
@@ -253,8 +262,8 @@ fn describe_pause(seen: &Observed) -> Option<StatusPause> {
         reason: brief(reason),
         left_seconds: pause.left.as_secs(),
         kept_by: pause.kept_by.clone(),
-        over_on: names(&|claim| in_force && is_over(claim) == Some(true)),
-        unaware: names(&|claim| claim.role == Role::Server && is_over(claim).is_none()),
+        over_on,
+        unaware,
     })
 }
 

@@ -10,10 +10,11 @@ use super::Instant;
 
 /// How long an instance must stay unlisted to count as terminated, because AWS may not list a new one at first.
 const UNLISTED_PERIOD: Duration = Duration::from_secs(300);
-/// That period is measured over a series of "unlisted" answers. A series this long survives a pause in the lookups.
+/// A "series" is an unbroken run of `Unlisted` answers for one instance. Once it is this long, it is remembered while
+/// the instance is not being looked up: see [`InstancesSeen::retain`].
 const MIN_SERIES_TO_KEEP: Duration = Duration::from_secs(15);
-/// The longest pause that such a series survives.
-const LONGEST_PAUSE: Duration = Duration::from_secs(180);
+/// How long after its last answer such a series is remembered.
+const SERIES_RETENTION: Duration = Duration::from_secs(180);
 /// Placeholders for [`Instance::scope`]: for a machine whose instance is unknown, and for one outside any cloud.
 const UNIDENTIFIED: &str = "unidentified";
 const WITHOUT_CLOUD: &str = "machine";
@@ -45,7 +46,9 @@ impl Instance {
     /// because a machine keeps its disk when only its Node is deleted, or only Muster is installed again.
     pub fn is_other_than(&self, other: &Self) -> bool {
         if self.is_without_cloud() && other.is_without_cloud() {
-            return self.id().split('/').zip(other.id().split('/')).all(|(ours, theirs)| ours != theirs);
+            // Each ID is `identity/uid`.
+            let mut part_pairs = self.id().split('/').zip(other.id().split('/'));
+            return part_pairs.all(|(ours, theirs)| ours != theirs);
         }
         let are_both_in_cloud = !self.is_without_cloud() && !other.is_without_cloud();
         are_both_in_cloud && self != other
@@ -91,7 +94,7 @@ pub struct InstancesSeen {
     pub statuses: BTreeMap<Instance, InstanceStatus>,
     /// Why the last lookup failed.
     pub failure: Option<String>,
-    /// The times of the first and the last answer, for instances that have been unlisted in all answers since.
+    /// The times of the first and the last answer in each instance's current series of `Unlisted` answers.
     unlisted: BTreeMap<Instance, Range<Instant>>,
 }
 
@@ -110,7 +113,7 @@ impl InstancesSeen {
     /// and reset the series, no series would ever reach `UNLISTED_PERIOD`.
     pub fn retain(&mut self, is_wanted: impl Fn(&Instance) -> bool, now: Instant) {
         let is_recent_series = |times: &Range<Instant>| {
-            times.end >= times.start + MIN_SERIES_TO_KEEP && now < times.end + LONGEST_PAUSE
+            times.end >= times.start + MIN_SERIES_TO_KEEP && now < times.end + SERIES_RETENTION
         };
 
         self.unlisted.retain(|instance, times| is_wanted(instance) || is_recent_series(times));

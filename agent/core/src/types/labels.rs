@@ -1,6 +1,6 @@
 //! Muster's labels and annotations, and Kubernetes's rules for labels and taints.
 
-use super::zones::LABEL;
+use super::zones::LABEL as ZONE_LABEL;
 
 /// Node annotation with the identity of the machine that serves under this name. It distinguishes a replaced
 /// machine from a renamed one.
@@ -74,21 +74,6 @@ pub fn parse(text: &str) -> Result<(String, String), LabelError> {
     if prefix.is_some_and(|prefix| prefix == "muster.internal") {
         return Err(LabelError("labels of muster.internal are Muster's own"));
     }
-    let is_name = |text: &str| {
-        let is_valid_end = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
-        let is_valid_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        text.len() <= 63
-            && text.bytes().all(is_valid_byte)
-            && is_valid_end(text.as_bytes().first())
-            && is_valid_end(text.as_bytes().last())
-    };
-    let is_dns_subdomain = |text: &str| {
-        text.len() <= 253
-            && text.split('.').all(|part| {
-                is_name(part)
-                    && part.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
-            })
-    };
     if !is_name(name) || !prefix.is_none_or(is_dns_subdomain) {
         return Err(LabelError(
             "a label's key is a name of at most 63 letters, digits, -, _ and ., optionally after a domain and a /",
@@ -100,9 +85,23 @@ pub fn parse(text: &str) -> Result<(String, String), LabelError> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
+/// Whether a text is valid as a label's value, or as its key without the prefix.
+fn is_name(text: &str) -> bool {
+    let is_alphanumeric = |c: char| c.is_ascii_alphanumeric();
+    text.len() <= 63
+        && text.chars().all(|c| is_alphanumeric(c) || matches!(c, '-' | '_' | '.'))
+        && text.starts_with(is_alphanumeric)
+        && text.ends_with(is_alphanumeric)
+}
+
+fn is_dns_subdomain(text: &str) -> bool {
+    let is_dns_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    text.len() <= 253 && text.split('.').all(|part| is_name(part) && part.chars().all(is_dns_char))
+}
+
 /// Validates the name of a zone, which must be usable as the value of a label.
 pub fn zone(text: &str) -> Result<String, LabelError> {
-    match parse(&format!("{LABEL}={text}")) {
+    match parse(&format!("{ZONE_LABEL}={text}")) {
         Ok((_, value)) if !value.is_empty() => Ok(value),
         _ => Err(LabelError(
             "a zone has 1 to 63 letters, digits, -, _ and ., a letter or a digit first and last",

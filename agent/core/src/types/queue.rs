@@ -26,8 +26,8 @@ pub enum PlannedOperation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum QueueState {
-    // After a race, two operations can both be critical, but only the first in the queue gets the lock. If the second
-    // needed the lock for the restart that ends its step, each would wait for the other to end its step.
+    // Why a critical step must not need the lock: after a race, two operations can be critical, and only the first has
+    // the lock. The first waits for the second's step to end, so a second that waited for the lock would deadlock.
     /// Running a step that no other operation may overlap. Such a step must be able to finish without the lock.
     Critical,
     Running,

@@ -235,11 +235,15 @@ impl Step {
 
     /// Builds consecutive steps. The one at `current` is running, and has the note.
     pub fn sequence(names: &[&str], current: usize, note: &str) -> Vec<Self> {
-        let step = |(index, name): (usize, &&str)| match index.cmp(&current) {
-            Ordering::Less => Self::new(true, name, ""),
-            Ordering::Equal => Self::new(false, name, note),
-            Ordering::Greater => Self { stage: Stage::Pending, ..Self::new(false, name, "") },
-        };
-        names.iter().enumerate().map(step).collect()
+        let mut steps = Vec::new();
+        for (index, &name) in names.iter().enumerate() {
+            let (stage, note) = match index.cmp(&current) {
+                Ordering::Less => (Stage::Done, String::new()),
+                Ordering::Equal => (Stage::Running, note.to_owned()),
+                Ordering::Greater => (Stage::Pending, String::new()),
+            };
+            steps.push(Self { stage, name: name.to_owned(), note });
+        }
+        steps
     }
 }

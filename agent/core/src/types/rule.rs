@@ -92,7 +92,7 @@ macro_rules! rules {
                 match self { $($(Self::$rule => ResolvedBy::$by,)+)+ }
             }
 
-            /// `[.., None][0]` picks the table's optional value, or else `None`.
+            // The array is `[Some(limit), None]` if the entry names a limit, and `[None]` if it does not.
             pub(super) const fn explicit_limit(self) -> Option<Limit> {
                 match self { $($(Self::$rule => [$(Some(Limit::$limit),)? None][0],)+)+ }
             }
@@ -124,9 +124,12 @@ impl Rule {
 
     /// The rule's time limit. `None` if it waits for nothing, or if its advice already calls for an operator.
     pub fn limit(self) -> Option<Limit> {
-        let default = (self.resolved_by() == ResolvedBy::Muster).then_some(Limit::Step);
-
-        self.explicit_limit().or(default).filter(|limit| *limit != Limit::Unlimited)
+        match self.explicit_limit() {
+            Some(Limit::Unlimited) => None,
+            Some(limit) => Some(limit),
+            None if self.resolved_by() == ResolvedBy::Muster => Some(Limit::Step),
+            None => None,
+        }
     }
 
     /// The action that an operator must take: the last of several columns. `None` if no operator is needed.

@@ -26,6 +26,10 @@ use super::{
 };
 
 const TOKEN_LIFETIME: Duration = Duration::from_secs(300);
+const TOKEN_LIFETIME_HEADER: &str = "x-aws-ec2-metadata-token-ttl-seconds";
+/// AWS puts this tag, with the name of the autoscaling group, on each of the group's instances.
+const GROUP_TAG: &str = "aws:autoscaling:groupName";
+const MAX_IDS_PER_REQUEST: usize = 100;
 
 pub(super) struct Aws {
     settings: CloudSettings,
@@ -50,8 +54,7 @@ struct AwsInstance {
 struct AwsGroup {
     name: String,
     max_size: Option<u32>,
-    /// The zone and the ID of each instance.
-    instances: Vec<(String, String)>,
+    instance_ids_by_zone: BTreeMap<String, Vec<String>>,
 }
 
 type QueryParameters<'a> = Vec<(&'a str, String)>;
@@ -70,24 +73,7 @@ impl Aws {
     async fn metadata(&mut self, api: &Api, path: &str) -> Result<Option<HttpResponse>, Failure> {
         let base = base_url(&self.settings.metadata, METADATA_URL).to_owned();
         for _ in 0..2 {
-            let token = match self.token.get_valid() {
-                Some(token) => token,
-                None => {
-                    let life = TOKEN_LIFETIME.as_secs().to_string();
-                    let request = CloudRequest {
-                        method: Method::PUT,
-                        headers: vec![("x-aws-ec2-metadata-token-ttl-seconds", &life)],
-                        ..CloudRequest::get("metadata token", format!("{base}/latest/api/token"))
-                    };
-                    let reply = api.send_checked(&request).await?;
-                    let token = read_text(&reply);
-                    let lifetime = reply.header("x-aws-ec2-metadata-token-ttl-seconds");
-                    let life = lifetime
-                        .and_then(|lifetime| lifetime.parse().ok())
-                        .map_or(TOKEN_LIFETIME, Duration::from_secs);
-                    self.token.store(Secret::new(token), life)
-                }
-            };
+            let token = self.metadata_token(api, &base).await?;
             let request = CloudRequest {
                 headers: Vec::new(),
                 secret_headers: vec![("x-aws-ec2-metadata-token", &token)],
@@ -103,6 +89,24 @@ impl Aws {
         Err(Failure::new("metadata: its tokens are not taken"))
     }
 
+    /// The cached IMDSv2 token, or else a new one from the metadata service at `base`.
+    async fn metadata_token(&mut self, api: &Api, base: &str) -> Result<Secret, Failure> {
+        if let Some(token) = self.token.get_valid() {
+            return Ok(token);
+        }
+        let requested_seconds = TOKEN_LIFETIME.as_secs().to_string();
+        let request = CloudRequest {
+            method: Method::PUT,
+            headers: vec![(TOKEN_LIFETIME_HEADER, &requested_seconds)],
+            ..CloudRequest::get("metadata token", format!("{base}/latest/api/token"))
+        };
+        let reply = api.send_checked(&request).await?;
+        let granted_seconds = reply.header(TOKEN_LIFETIME_HEADER).and_then(|text| text.parse::<u64>().ok());
+        let lifetime = granted_seconds.map_or(TOKEN_LIFETIME, Duration::from_secs);
+        Ok(self.token.store(Secret::new(read_text(&reply)), lifetime))
+    }
+
+    /// This instance's identity, which is read once and then cached.
     async fn identity(&mut self, api: &Api) -> Result<AwsInstance, Failure> {
         if let Some(identity) = &self.identity {
             return Ok(identity.clone());
@@ -115,9 +119,10 @@ impl Aws {
             found.ok_or_else(|| Failure::new(format!("metadata: the identity document has no {name}")))
         };
         let region = field("/region")?;
-        let domain = self.metadata(api, "meta-data/services/domain").await.ok().flatten();
-        let domain = domain.map(|reply| read_text(&reply));
-        let domain = domain.unwrap_or_else(|| aws_domain(&region).to_owned());
+        let domain = match self.metadata(api, "meta-data/services/domain").await {
+            Ok(Some(reply)) => read_text(&reply),
+            Ok(None) | Err(_) => aws_domain(&region).to_owned(),
+        };
         // Validate both, because they become part of the host name to which the role's credentials are sent.
         if !is_host_part(&region) || !is_host_part(&domain) {
             return Err(Failure::new("metadata: its region or domain cannot be part of a host name"));
@@ -212,31 +217,77 @@ impl Aws {
         let parameters = [("AutoScalingGroupNames.member.1", name.to_owned())];
         let xml = self.query(api, "autoscaling", what, &parameters).await?;
         let document = parse(what, &xml)?;
-        let members = document.descendants().filter(|node| node.tag_name().name() == "member");
-        let instance = |node| Some((child_text(node, "AvailabilityZone")?, child_text(node, "InstanceId")?));
-        Ok(AwsGroup {
-            name: name.to_owned(),
-            max_size: find_text(&document, "MaxSize").and_then(|max| max.parse().ok()),
-            instances: members.filter_map(instance).collect(),
-        })
+
+        let mut instance_ids_by_zone: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for member in document.descendants().filter(|node| node.tag_name().name() == "member") {
+            if let Some(zone) = child_text(member, "AvailabilityZone")
+                && let Some(id) = child_text(member, "InstanceId")
+            {
+                instance_ids_by_zone.entry(zone).or_default().push(id);
+            }
+        }
+        let max_size = find_text(&document, "MaxSize").and_then(|max| max.parse().ok());
+        Ok(AwsGroup { name: name.to_owned(), max_size, instance_ids_by_zone })
+    }
+
+    /// Lists the machines with a tag. If a request fails, lists those of `fallback_group` instead, if there is one.
+    async fn list_tagged(
+        &mut self,
+        api: &Api,
+        key: &str,
+        value: &str,
+        fallback_group: Option<&AwsGroup>,
+    ) -> Result<Vec<CloudMachine>, Failure> {
+        let what = "DescribeInstances";
+        let mut machines = Vec::new();
+        let mut page_token: Option<String> = None;
+        for _ in 0..MAX_PAGES {
+            let mut parameters: QueryParameters = vec![
+                ("Filter.1.Name", format!("tag:{key}")),
+                ("Filter.1.Value.1", escape_wildcards(value)),
+                ("MaxResults", "200".to_owned()),
+            ];
+            if let Some(token) = page_token {
+                parameters.push(("NextToken", token));
+            }
+            let xml = match self.query(api, "ec2", what, &parameters).await {
+                Ok(xml) => xml,
+                Err(failure) => {
+                    let Some(group) = fallback_group else { return Err(failure) };
+                    let is_pause_requested = failure.retry_after.is_some();
+                    if is_pause_requested || group.instance_ids_by_zone.is_empty() {
+                        return Err(failure);
+                    }
+                    tracing::debug!(group = group.name, cause = failure.cause, "asked by ids, zone by zone");
+                    return self.list_by_zone(api, group).await.map_err(|_| failure);
+                }
+            };
+
+            let document = parse(what, &xml)?;
+            machines.extend(parse_machines(&document));
+            page_token = find_text(&document, "nextToken").filter(|token| !token.is_empty());
+            if page_token.is_none() {
+                return Ok(machines);
+            }
+        }
+        Err(too_many_pages(what))
     }
 
     /// Lists the group's machines by their ids, zone by zone. It is the fallback for when a zone is down, because
     /// EC2 then fails every request that names no ids.
     async fn list_by_zone(&mut self, api: &Api, group: &AwsGroup) -> Result<Vec<CloudMachine>, Failure> {
-        let mut zones: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        for (zone, id) in &group.instances {
-            zones.entry(zone).or_default().push(id);
-        }
         let what = "DescribeInstances";
-        let (mut found, mut last_failure) = (Vec::new(), None);
-        for ids in zones.values().flat_map(|ids| ids.chunks(100)) {
-            let names: Vec<String> = (1..=ids.len()).map(|n| format!("InstanceId.{n}")).collect();
-            let parameters: QueryParameters =
-                names.iter().zip(ids).map(|(name, id)| (name.as_str(), (*id).to_owned())).collect();
-            match self.query(api, "ec2", what, &parameters).await {
-                Ok(xml) => found.extend(parse_machines(&parse(what, &xml)?)),
-                Err(failure) => last_failure = Some(failure),
+        let mut found = Vec::new();
+        let mut last_failure = None;
+        for zone_ids in group.instance_ids_by_zone.values() {
+            for ids in zone_ids.chunks(MAX_IDS_PER_REQUEST) {
+                let names: Vec<String> = (1..=ids.len()).map(|n| format!("InstanceId.{n}")).collect();
+                let parameters: QueryParameters =
+                    names.iter().map(String::as_str).zip(ids.iter().cloned()).collect();
+                match self.query(api, "ec2", what, &parameters).await {
+                    Ok(xml) => found.extend(parse_machines(&parse(what, &xml)?)),
+                    Err(failure) => last_failure = Some(failure),
+                }
             }
         }
         match last_failure {
@@ -258,13 +309,14 @@ impl Aws {
     }
 
     async fn read_spot_notice(&mut self, api: &Api) -> Result<Option<SpotNotice>, Failure> {
-        let spot = self.metadata(api, "meta-data/spot/instance-action").await?;
-        Ok(spot.and_then(|reply| {
-            let json: Value = serde_json::from_slice(&reply.body).ok()?;
-            // `stop` and `hibernate` bring the machine back.
-            let is_termination = text_at(&json, "/action")? == "terminate";
-            is_termination.then(|| SpotNotice { time: text_at(&json, "/time").map(str::to_owned) })
-        }))
+        let reply = self.metadata(api, "meta-data/spot/instance-action").await?;
+        let Some(reply) = reply else { return Ok(None) };
+        let Ok(json) = serde_json::from_slice::<Value>(&reply.body) else { return Ok(None) };
+        // After the other actions, `stop` and `hibernate`, the machine comes back.
+        if text_at(&json, "/action") != Some("terminate") {
+            return Ok(None);
+        }
+        Ok(Some(SpotNotice { time: text_at(&json, "/time").map(str::to_owned) }))
     }
 
     /// The state that the group is moving this instance to; `None` outside a group.
@@ -300,52 +352,22 @@ impl Provider for Aws {
 
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
         let mut listing = Listing::new();
-        let mut own_group = None;
-        let (key, value) = match self.settings.find.clone() {
+        match self.settings.find.clone() {
+            InstanceFilter::Metadata => {}
+            InstanceFilter::Tag(key, value) => {
+                let value = value.unwrap_or_default();
+                let no_fallback = None;
+                listing.machines = self.list_tagged(api, &key, &value, no_fallback).await?;
+            }
             InstanceFilter::Group => {
                 let name = self.read_group_name(api).await?;
                 // Continue after a failure, because listing the machines needs only the group's name.
-                match self.describe_group(api, &name).await {
-                    Ok(group) => {
-                        listing.group_max = Ok(group.max_size);
-                        own_group = Some(group);
-                    }
-                    Err(failure) => listing.group_max = Err(failure),
-                }
-                ("aws:autoscaling:groupName".to_owned(), name)
-            }
-            InstanceFilter::Tag(key, value) => (key, value.unwrap_or_default()),
-            InstanceFilter::Metadata => return Ok(listing),
-        };
-        let what = "DescribeInstances";
-        let mut token: Option<String> = None;
-        for _ in 0..MAX_PAGES {
-            let mut parameters: QueryParameters = vec![
-                ("Filter.1.Name", format!("tag:{key}")),
-                ("Filter.1.Value.1", escape_wildcards(&value)),
-                ("MaxResults", "200".to_owned()),
-            ];
-            parameters.extend(token.take().map(|token| ("NextToken", token)));
-            let xml = match (self.query(api, "ec2", what, &parameters).await, &own_group) {
-                (Ok(xml), _) => xml,
-                // A zone may be down. Try the fallback, unless AWS has asked for a pause.
-                (Err(failure), Some(group))
-                    if failure.retry_after.is_none() && !group.instances.is_empty() =>
-                {
-                    tracing::debug!(group = group.name, cause = failure.cause, "asked by ids, zone by zone");
-                    listing.machines = self.list_by_zone(api, group).await.map_err(|_| failure)?;
-                    return Ok(listing);
-                }
-                (Err(failure), _) => return Err(failure),
-            };
-            let document = parse(what, &xml)?;
-            listing.machines.extend(parse_machines(&document));
-            token = find_text(&document, "nextToken").filter(|token| !token.is_empty());
-            if token.is_none() {
-                return Ok(listing);
+                let group = self.describe_group(api, &name).await;
+                listing.machines = self.list_tagged(api, GROUP_TAG, &name, group.as_ref().ok()).await?;
+                listing.group_max = group.map(|group| group.max_size);
             }
         }
-        Err(too_many_pages(what))
+        Ok(listing)
     }
 
     async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
@@ -379,7 +401,8 @@ impl InstanceApi for Aws {
     }
 }
 
-/// The URL of a service. A configured endpoint is that of EC2, and autoscaling has one of the same form.
+/// The URL of a service. The settings name only EC2's endpoint, so a leading `ec2` in the host name is replaced with
+/// the service's name. Any other endpoint is used as it is.
 fn service_url(endpoint: &str, service: &str) -> String {
     match endpoint.split_once("://ec2") {
         Some((scheme, rest)) if rest.starts_with(['.', '-']) => format!("{scheme}://{service}{rest}"),

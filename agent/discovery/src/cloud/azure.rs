@@ -32,6 +32,7 @@ const TERMINATION_NOTICE: Duration = Duration::from_secs(300);
 pub(super) struct Azure {
     settings: CloudSettings,
     token: CachedToken,
+    /// Whether a request for the scheduled events has ever succeeded.
     has_read_events: bool,
     group_id: Option<Box<str>>,
 }
@@ -48,6 +49,10 @@ struct AzureInstance {
 struct ScaleSet {
     name: String,
     is_flexible: bool,
+}
+
+fn names_machine(event: &Value, name: &str) -> bool {
+    items_at(event, "/Resources").any(|resource| resource.as_str() == Some(name))
 }
 
 /// The approval for a termination event that names only this machine. Shared events are not approved, because an
@@ -68,9 +73,8 @@ pub(super) fn count_time_left(event: &Value, now_unix: i64) -> Option<Duration> 
         "Terminate" => TERMINATION_NOTICE,
         _ => return None,
     };
-    let Some(Ok(end)) = event["NotBefore"].as_str().map(httpdate::parse_http_date) else {
-        return Some(notice_period);
-    };
+    let not_before = event["NotBefore"].as_str().unwrap_or_default();
+    let Ok(end) = httpdate::parse_http_date(not_before) else { return Some(notice_period) };
 
     let now = UNIX_EPOCH + Duration::from_secs(now_unix.unsigned_abs());
     Some(end.duration_since(now).unwrap_or_default().min(notice_period))
@@ -134,13 +138,15 @@ impl Azure {
     }
 
     async fn get(&mut self, api: &Api, what: &str, url: &str) -> Result<HttpResponse, Failure> {
-        let reply =
-            api.get_with_secret(("authorization", &self.token(api).await?), what, url.to_owned()).await?;
+        let token = self.token(api).await?;
+        let reply = api.get_with_secret(("authorization", &token), what, url.to_owned()).await?;
         if reply.status != 401 {
             return Ok(reply);
         }
+        // The cached token was rejected, so try once more with a new token.
         self.token.forget();
-        api.get_with_secret(("authorization", &self.token(api).await?), what, url.to_owned()).await
+        let token = self.token(api).await?;
+        api.get_with_secret(("authorization", &token), what, url.to_owned()).await
     }
 
     /// Requests a virtual machine. `None` if Azure itself, and not a proxy, reports that it does not exist.
@@ -224,6 +230,7 @@ impl Azure {
 
         for set in sets {
             let mut members = self.list_scale_set(api, resource_group_url, &set).await?;
+            // Skip the machines that were already found by their own tag.
             members.retain(|member| machines.iter().all(|known| known.ips != member.ips));
             machines.extend(members);
         }
@@ -265,22 +272,21 @@ impl Azure {
     }
 
     async fn read_termination_notice(&mut self, api: &Api, name: &str) -> Result<Option<String>, Failure> {
-        let events = self.metadata(api, EVENTS).await;
-        // The first request enables the events, which takes up to two minutes.
-        let hint = if self.has_read_events { "" } else { "; Azure may still be switching them on" };
-        let events = events.map_err(|failure| Failure {
-            cause: format!("scheduled events: {}{hint}", failure.cause),
-            ..failure
+        let events = self.metadata(api, EVENTS).await.map_err(|failure| {
+            // The first request enables the events, which takes up to two minutes.
+            let hint = if self.has_read_events { "" } else { "; Azure may still be switching them on" };
+            Failure { cause: format!("scheduled events: {}{hint}", failure.cause), ..failure }
         })?;
         self.has_read_events = true;
-        Ok(items_at(&events, "/Events").find_map(|event| {
-            let kind =
-                text_at(event, "/EventType").filter(|kind| matches!(*kind, "Preempt" | "Terminate"))?;
-            let names_this_machine =
-                items_at(event, "/Resources").any(|resource| resource.as_str() == Some(name));
-            let when = text_at(event, "/NotBefore").filter(|when| !when.is_empty()).unwrap_or("any moment");
-            names_this_machine.then(|| format!("azure: {kind}, not before {when}"))
-        }))
+
+        for event in items_at(&events, "/Events").filter(|event| names_machine(event, name)) {
+            if let Some(kind @ ("Preempt" | "Terminate")) = text_at(event, "/EventType") {
+                let when =
+                    text_at(event, "/NotBefore").filter(|when| !when.is_empty()).unwrap_or("any moment");
+                return Ok(Some(format!("azure: {kind}, not before {when}")));
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -291,6 +297,7 @@ impl Provider for Azure {
         self.group_id =
             scale_set.map(|name| identify_group(&format!("{resource_group}/{name}").to_lowercase()));
 
+        // The ID is `/subscriptions/<subscription>/resourceGroups/<group>/<path of the machine>`.
         let id = resource_id.unwrap_or_default();
         match id.splitn(6, '/').collect::<Vec<_>>()[..] {
             // Azure does not keep the case of a resource group's name, so its Kubernetes controllers use lower case.
@@ -304,15 +311,14 @@ impl Provider for Azure {
 
     async fn watch_group(&mut self, api: &Api, answers: Answers, _: Instant) -> Result<GroupSeen, Failure> {
         let mut seen = GroupSeen { id: self.group_id.clone(), ..GroupSeen::default() };
-        // `answers` is this machine's own state: whether it has a termination notice, and whether it may go now.
-        if !answers.is_ending {
+        let has_termination_notice = answers.is_ending;
+        if !has_termination_notice {
             return Ok(seen);
         }
 
         let name = self.own_metadata(api).await?.name;
         let events = self.metadata(api, EVENTS).await?;
-        let own_events = items_at(&events, "/Events")
-            .filter(|event| items_at(event, "/Resources").any(|machine| *machine == name));
+        let own_events = items_at(&events, "/Events").filter(|event| names_machine(event, &name));
         let periods = own_events.filter_map(|event| count_time_left(event, clock::wall_seconds()));
         seen.notice_period = Some(periods.min().unwrap_or(TERMINATION_NOTICE));
 
@@ -385,8 +391,10 @@ impl InstanceApi for Azure {
     }
 
     async fn look_up(&mut self, api: &Api, id: &str) -> Result<InstanceStatus, Failure> {
-        let parts = id.split_once('#').filter(|(path, _)| is_machine_path(path));
-        let (path, vm_id) = parts.ok_or_else(|| Failure::new("the ID is not that of a virtual machine"))?;
+        let (path, vm_id) = match id.split_once('#') {
+            Some((path, vm_id)) if is_machine_path(path) => (path, vm_id),
+            _ => return Err(Failure::new("the ID is not that of a virtual machine")),
+        };
         let Some(reply) = self.read_machine(api, path).await? else { return Ok(InstanceStatus::Terminated) };
 
         let json = read_json("virtual machine", &reply)?;

@@ -31,11 +31,20 @@ pub(super) struct Gcp {
     group_id: Option<Box<str>>,
 }
 
+/// Which of the project's instances to list.
+enum Selection {
+    /// Those with a label, written as the API's filter: `labels.<key>=<value>`.
+    Label(String),
+    /// Those that were created by the managed instance group with this path.
+    Group(String),
+}
+
 impl Gcp {
     pub(super) fn new(settings: CloudSettings) -> Self {
         Self { settings, token: CachedToken::default(), group_id: None }
     }
 
+    /// Reads a path of the metadata server. An answer in plain text becomes a JSON string.
     async fn metadata(&self, api: &Api, path: &str) -> Result<Value, Failure> {
         let base = base_url(&self.settings.metadata, METADATA_URL);
         let request = CloudRequest {
@@ -72,14 +81,15 @@ impl Gcp {
 
     async fn get(&mut self, api: &Api, what: &str, path: &str) -> Result<HttpResponse, Failure> {
         let url = format!("{}/compute/v1/{path}", base_url(&self.settings.endpoint, API));
-        let reply =
-            api.get_with_secret(("authorization", &self.token(api).await?), what, url.clone()).await?;
+        let token = self.token(api).await?;
+        let reply = api.get_with_secret(("authorization", &token), what, url.clone()).await?;
         if reply.status != 401 {
             return Ok(reply);
         }
         // The cached token was rejected, so try once more with a new token.
         self.token.forget();
-        api.get_with_secret(("authorization", &self.token(api).await?), what, url).await
+        let token = self.token(api).await?;
+        api.get_with_secret(("authorization", &token), what, url).await
     }
 
     async fn project(&self, api: &Api) -> Result<String, Failure> {
@@ -104,6 +114,53 @@ impl Gcp {
         let max = autoscaler.and_then(|item| item.pointer("/autoscalingPolicy/maxNumReplicas")?.as_u64());
         Ok(max.and_then(|max| u32::try_from(max).ok()))
     }
+
+    async fn list_instances(
+        &mut self,
+        api: &Api,
+        project: &str,
+        selection: &Selection,
+    ) -> Result<Vec<CloudMachine>, Failure> {
+        let what = "instances.list";
+        // Accept partial results, so that one unresponsive zone does not fail the list.
+        let mut first_page = format!(
+            "projects/{}/aggregated/instances?maxResults=250&returnPartialSuccess=true&fields={}",
+            url_encoded(project),
+            url_encoded(LIST_FIELDS)
+        );
+        if let Selection::Label(filter) = selection {
+            first_page.push_str(&format!("&filter={}", url_encoded(filter)));
+        }
+
+        let mut machines = Vec::new();
+        let mut path = first_page.clone();
+        for _ in 0..MAX_PAGES {
+            let json = require_json(what, self.get(api, what, &path).await?)?;
+            let zones = json.pointer("/items").and_then(Value::as_object).into_iter().flatten();
+            for instance in zones.flat_map(|(_, zone)| items_at(zone, "/instances")) {
+                let is_selected = match selection {
+                    // The API has applied the filter.
+                    Selection::Label(_) => true,
+                    Selection::Group(group) => find_creator(instance) == Some(group.as_str()),
+                };
+                if is_selected {
+                    machines.extend(parse_machine(instance));
+                }
+            }
+            match text_at(&json, "/nextPageToken") {
+                None | Some("") => return Ok(machines),
+                Some(token) => path = format!("{first_page}&pageToken={}", url_encoded(token)),
+            }
+        }
+        Err(too_many_pages(what))
+    }
+}
+
+/// The path of the group that created a listed instance.
+fn find_creator(instance: &Value) -> Option<&str> {
+    let item =
+        items_at(instance, "/metadata/items").find(|item| text_at(item, "/key") == Some("created-by"))?;
+    text_at(item, "/value")
 }
 
 fn is_group_manager(path: &str) -> bool {
@@ -153,52 +210,22 @@ impl Provider for Gcp {
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
         let project = self.project(api).await?;
         let mut listing = Listing::new();
-        let (filter, wanted_group) = match self.settings.find.clone() {
+        let selection = match self.settings.find.clone() {
             InstanceFilter::Metadata => return Ok(listing),
-            InstanceFilter::Tag(key, value) => (format!("labels.{key}={}", value.unwrap_or_default()), None),
+            InstanceFilter::Tag(key, value) => {
+                Selection::Label(format!("labels.{key}={}", value.unwrap_or_default()))
+            }
             InstanceFilter::Group => {
-                let created_by = self.metadata(api, "instance/attributes/created-by").await?;
-                let created_by = created_by.as_str().filter(|path| is_group_manager(path));
-                let created_by = created_by
-                    .ok_or_else(|| Failure::new("this instance is in no managed instance group"))?
-                    .to_owned();
-                listing.group_max = self.group_max(api, &project, &created_by).await;
-                (String::new(), Some(created_by))
+                let group = match self.metadata(api, "instance/attributes/created-by").await? {
+                    Value::String(path) if is_group_manager(&path) => path,
+                    _ => return Err(Failure::new("this instance is in no managed instance group")),
+                };
+                listing.group_max = self.group_max(api, &project, &group).await;
+                Selection::Group(group)
             }
         };
-        let mut page_token = String::new();
-        for _ in 0..MAX_PAGES {
-            // Accept partial results, so that one unresponsive zone does not fail the list, and request only the
-            // needed fields.
-            let mut path = format!(
-                "projects/{}/aggregated/instances?maxResults=250&returnPartialSuccess=true&fields={}",
-                url_encoded(&project),
-                url_encoded(LIST_FIELDS)
-            );
-            if !filter.is_empty() {
-                path.push_str(&format!("&filter={}", url_encoded(&filter)));
-            }
-            if !page_token.is_empty() {
-                path.push_str(&format!("&pageToken={}", url_encoded(&page_token)));
-            }
-            let what = "instances.list";
-            let json = require_json(what, self.get(api, what, &path).await?)?;
-            let zones = json.pointer("/items").and_then(Value::as_object).into_iter().flatten();
-            for instance in zones.flat_map(|(_, zone)| items_at(zone, "/instances")) {
-                let created_by = items_at(instance, "/metadata/items")
-                    .find(|item| text_at(item, "/key") == Some("created-by"));
-                let instance_group = created_by.and_then(|item| text_at(item, "/value"));
-                if wanted_group.is_some() && instance_group != wanted_group.as_deref() {
-                    continue;
-                }
-                listing.machines.extend(parse_machine(instance));
-            }
-            page_token = text_at(&json, "/nextPageToken").unwrap_or_default().to_owned();
-            if page_token.is_empty() {
-                return Ok(listing);
-            }
-        }
-        Err(too_many_pages("instances.list"))
+        listing.machines = self.list_instances(api, &project, &selection).await?;
+        Ok(listing)
     }
 
     async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
@@ -229,15 +256,12 @@ impl InstanceApi for Gcp {
         let json = self.metadata(api, "instance/?recursive=true").await?;
 
         // The metadata server writes the ID as a number, and the API as a string.
-        let id = || {
-            Some(format!(
-                "{}/{}/{}",
-                last_segment(text_at(&json, "/zone")?),
-                text_at(&json, "/name")?,
-                json["id"].as_u64()?
-            ))
+        let (Some(zone), Some(name), Some(numeric_id)) =
+            (text_at(&json, "/zone"), text_at(&json, "/name"), json["id"].as_u64())
+        else {
+            return Err(Failure::new("metadata: no zone, name or ID"));
         };
-        let id = id().ok_or_else(|| Failure::new("metadata: no zone, name or ID"))?;
+        let id = format!("{}/{name}/{numeric_id}", last_segment(zone));
         Ok(Instance::new(&format!("gcp/{project}"), &id))
     }
 

@@ -43,9 +43,9 @@ impl Provider for Hetzner {
 
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
         let zone = self.metadata(api, "availability-zone").await?;
-        let is_plain =
-            zone.len() <= 64 && zone.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-        Ok(OwnInstance::without_notice((is_plain && !zone.is_empty()).then_some(zone)))
+        let is_valid = (1..=64).contains(&zone.len())
+            && zone.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        Ok(OwnInstance::without_notice(is_valid.then_some(zone)))
     }
 
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
@@ -69,10 +69,12 @@ impl Provider for Hetzner {
     async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
         let reply = self.get(api, "server", &format!("servers/{}", url_encoded(id))).await?;
         if reply.status == 404 {
-            return read_json("server", &reply)
-                .map(|json| text_at(&json, "/error/code") == Some("not_found"));
+            // Believe a 404 only if it has Hetzner's error body, because a proxy may answer 404 too.
+            let error = read_json("server", &reply)?;
+            return Ok(text_at(&error, "/error/code") == Some("not_found"));
         }
-        require_success("server", reply).map(|_| false)
+        require_success("server", reply)?;
+        Ok(false)
     }
 }
 

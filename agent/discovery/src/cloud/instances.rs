@@ -29,6 +29,7 @@ impl Retry {
         Self { first_attempt_at: Instant::now(), due_at: Instant::now() }
     }
 
+    /// Schedules the next attempt, and returns the delay until then.
     fn postpone(&mut self) -> Duration {
         let delay = (self.first_attempt_at.elapsed() / 4).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         self.due_at = Instant::now() + delay;
@@ -37,7 +38,7 @@ impl Retry {
 }
 
 pub struct InstanceLookup {
-    /// The configured clouds. The one in which this machine runs is moved to the front.
+    /// The configured clouds. Once `identify` has succeeded, the first is the one in which this machine runs.
     clouds: Vec<Box<dyn InstanceApi>>,
     api: Option<Api>,
     /// The backoff for finding this machine's own instance, which must succeed before any other lookup.
@@ -70,13 +71,18 @@ impl InstanceLookup {
 
     /// Looks up the `wanted` instances that are due. Returns the pause until the next round; `None` if none is pending.
     pub async fn run_round(&mut self, wanted: &BTreeSet<Instance>) -> Option<Duration> {
-        let Err(failure) = self.look_up_due_instances(wanted).await else {
-            return (!self.pending.is_empty()).then_some(ROUND_INTERVAL);
-        };
-
-        self.seen.failure = Some(failure.cause);
-        let pause = if self.is_own_instance_confirmed { ROUND_INTERVAL } else { self.own_retry.postpone() };
-        Some(pause.max(failure.retry_after.unwrap_or_default().min(MAX_REQUESTED_PAUSE)))
+        match self.look_up_due_instances(wanted).await {
+            Ok(()) if self.pending.is_empty() => None,
+            Ok(()) => Some(ROUND_INTERVAL),
+            Err(failure) => {
+                self.seen.failure = Some(failure.cause);
+                let requested_pause = failure.retry_after.unwrap_or_default().min(MAX_REQUESTED_PAUSE);
+                // Each pending instance has its own backoff, so only a failure to find this machine slows the rounds.
+                let pause =
+                    if self.is_own_instance_confirmed { ROUND_INTERVAL } else { self.own_retry.postpone() };
+                Some(pause.max(requested_pause))
+            }
+        }
     }
 
     async fn look_up_due_instances(&mut self, wanted: &BTreeSet<Instance>) -> Result<(), Failure> {
@@ -140,9 +146,13 @@ impl InstanceLookup {
             return Ok(own.clone());
         }
 
-        // Rotate the list, so that each attempt tries another cloud.
-        let next = self.clouds.pop().ok_or_else(|| Failure::new("no cloud is configured"))?;
-        self.clouds.insert(0, next);
-        Ok(self.seen.own.insert(self.clouds[0].identify(api).await?).clone())
+        if self.clouds.is_empty() {
+            return Err(Failure::new("no cloud is configured"));
+        }
+        // Each attempt tries another cloud. The one that answers stays at the front.
+        self.clouds.rotate_right(1);
+        let own = self.clouds[0].identify(api).await?;
+        self.seen.own = Some(own.clone());
+        Ok(own)
     }
 }

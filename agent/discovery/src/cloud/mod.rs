@@ -42,11 +42,12 @@ use super::{Facts, Failure, Found, LookupContext, MAX_PER_SOURCE, Origin, Source
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(25);
 const METADATA_TIMEOUT: Duration = Duration::from_secs(8);
-/// The end of `LOOKUP_TIMEOUT` that the list request must leave free. Half of it is for looking up machines that are
-/// no longer listed, and half is a margin.
-const TIME_AFTER_LIST: Duration = Duration::from_secs(2);
-/// The time limit for looking up machines that are no longer listed. It is short, because it delays the list.
-const MISSING_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long after the start of a lookup the list must be complete.
+const LIST_DEADLINE: Duration = LOOKUP_TIMEOUT.saturating_sub(Duration::from_secs(2));
+/// The same for the checks that follow the list, which ask whether the machines that it lacks still exist.
+const MISSING_CHECKS_DEADLINE: Duration = LOOKUP_TIMEOUT.saturating_sub(Duration::from_secs(1));
+/// Those checks delay the result of the list, so they never get more time than this.
+const MISSING_CHECKS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two list requests once enough peers are live. Before that, the pause starts at `FIRST_PAUSE`
 /// and doubles up to `LONGEST_PAUSE`.
 const SETTLED_PAUSE: Duration = Duration::from_secs(60);
@@ -111,7 +112,8 @@ impl Listing {
 /// One cloud's API.
 #[async_trait]
 trait Provider: Send {
-    /// This machine's provider ID, from the metadata service. It is called before `watch_group`.
+    /// This machine's provider ID, from the metadata service. It is called before `watch_group`, and a cloud whose
+    /// metadata names the scaling group remembers the group here.
     async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure>;
     /// Reads whether this machine's scaling group is waiting for it to join or leave, in clouds that support that.
     async fn watch_group(&mut self, _: &Api, _: Answers, _now: Instant) -> Result<GroupSeen, Failure> {
@@ -167,16 +169,14 @@ struct ListState {
 }
 
 impl ListState {
-    /// `settled_pause` is `None` unless discovery is settled.
-    fn is_due(&self, now: Instant, settled_pause: Option<Duration>) -> bool {
-        let doubled = FIRST_PAUSE.saturating_mul(1 << self.backoff_steps.min(16)).min(LONGEST_PAUSE);
-        let pause = settled_pause.unwrap_or(doubled);
+    /// Whether the API's requested pause is over, and `pause` has passed since the last request.
+    fn is_due(&self, now: Instant, pause: Duration) -> bool {
         self.paused_until.is_none_or(|until| now >= until)
             && self.requested_at.is_none_or(|at| now + EARLY_LOOKUP_MARGIN >= at + pause)
     }
 
-    fn back_off(&mut self, failure: &Failure) {
-        self.paused_until = failure.retry_after.map(|again| Instant::now() + again.min(MAX_REQUESTED_PAUSE));
+    fn obey_retry_after(&mut self, failure: &Failure) {
+        self.paused_until = failure.retry_after.map(|pause| Instant::now() + pause.min(MAX_REQUESTED_PAUSE));
     }
 }
 
@@ -223,26 +223,68 @@ impl Cloud {
         }
     }
 
-    /// Requests the list, then looks up the machines that are missing from it.
-    async fn list(&mut self, api: &Api, deadline: Instant) -> Result<Vec<SocketAddr>, Failure> {
-        let answer = timeout_at(deadline, self.provider.list(api)).await;
-        let listing =
-            answer.unwrap_or_else(|_| Err(Failure::new("the list did not come to its end in time")))?;
-        self.list_state.note = match self.group_max.update(listing.group_max) {
-            Ok(()) => None,
-            Err(failure) => {
-                self.list_state.back_off(&failure);
-                Some(format!("the largest size of the group is not known: {}", failure.cause))
+    async fn read_own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
+        let answer = timeout(METADATA_TIMEOUT, self.provider.own_instance(api)).await;
+        answer.unwrap_or_else(|_| {
+            Err(Failure::new(format!("metadata: no answer within {} s", METADATA_TIMEOUT.as_secs())))
+        })
+    }
+
+    fn pause_between_lists(&self, is_settled: bool) -> Duration {
+        if !is_settled {
+            let factor = 2_u32.saturating_pow(self.list_state.backoff_steps);
+            return FIRST_PAUSE.saturating_mul(factor).min(LONGEST_PAUSE);
+        }
+        let has_hourly_quota = matches!(self.settings.kind, CloudKind::Hetzner | CloudKind::DigitalOcean);
+        if has_hourly_quota { SETTLED_PAUSE_WITH_QUOTA } else { SETTLED_PAUSE }
+    }
+
+    /// Requests the list if it is due, and records the outcome in `list_state`. `None` if it is not due, or fails.
+    async fn list_if_due(&mut self, api: &Api, began: Instant, is_settled: bool) -> Option<Vec<SocketAddr>> {
+        if is_settled {
+            self.list_state.backoff_steps = 0;
+        }
+        if !self.list_state.is_due(began, self.pause_between_lists(is_settled)) {
+            return None;
+        }
+
+        self.list_state.requested_at = Some(began);
+        self.list_state.backoff_steps = self.list_state.backoff_steps.saturating_add(1);
+        self.list_state.paused_until = None;
+        match self.list(api, began).await {
+            Ok(addresses) => {
+                self.list_state.last_error = None;
+                Some(addresses)
             }
+            Err(failure) => {
+                self.list_state.obey_retry_after(&failure);
+                self.list_state.last_error = Some(failure.cause);
+                None
+            }
+        }
+    }
+
+    /// Requests the list, then checks the machines that are missing from it. `began` is the start of the lookup.
+    async fn list(&mut self, api: &Api, began: Instant) -> Result<Vec<SocketAddr>, Failure> {
+        let Ok(answer) = timeout_at(began + LIST_DEADLINE, self.provider.list(api)).await else {
+            return Err(Failure::new("the list did not come to its end in time"));
         };
+        let listing = answer?;
+        self.list_state.note = None;
+        if let Err(failure) = self.group_max.update(listing.group_max) {
+            self.list_state.obey_retry_after(&failure);
+            self.list_state.note =
+                Some(format!("the largest size of the group is not known: {}", failure.cause));
+        }
         let running = self.machines.update(&listing.machines);
-        let deadline = (Instant::now() + MISSING_LOOKUP_TIMEOUT).min(deadline + TIME_AFTER_LIST / 2);
+
+        let deadline = (Instant::now() + MISSING_CHECKS_TIMEOUT).min(began + MISSING_CHECKS_DEADLINE);
         for id in self.machines.next_missing_ids(&listing.machines) {
             match timeout_at(deadline, self.provider.is_gone(api, &id)).await {
                 Ok(Ok(gone)) => self.machines.forget_missing(&id, gone),
                 // A failed request proves nothing. It is repeated after the others.
                 Ok(Err(_)) => {}
-                Err(_) => break,
+                Err(_timed_out) => break,
             }
         }
         let addresses = running.into_iter().map(|ip| SocketAddr::new(ip, self.port));
@@ -268,59 +310,34 @@ impl Source for Cloud {
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
         let api = self.api.clone().map_err(|cause| Failure::new(format!("no web client: {cause}")))?;
         let began = Instant::now();
-        let settled = *context.has_enough_peers.borrow();
-        let own_instance = timeout(METADATA_TIMEOUT, self.provider.own_instance(&api)).await;
-        let own_instance = own_instance.unwrap_or_else(|_| {
-            Err(Failure::new(format!("metadata: no answer within {} s", METADATA_TIMEOUT.as_secs())))
-        });
-        // If the metadata service has answered, its request for the termination notice may still have failed.
-        let is_metadata_down = own_instance.is_err();
-        let metadata_failure = match own_instance {
+        let is_settled = *context.has_enough_peers.borrow();
+        let is_metadata_only = self.settings.find == InstanceFilter::Metadata;
+
+        let own_instance = self.read_own_instance(&api).await;
+        let metadata_note = match own_instance {
             Ok(own_instance) => {
                 self.zone = own_instance.zone.or(self.zone.take());
-                self.termination_notice.update(own_instance.termination_notice).err()
+                // The request for the termination notice can fail separately.
+                let notice_failure = self.termination_notice.update(own_instance.termination_notice).err();
+                notice_failure.map(|failure| failure.cause)
             }
-            Err(failure) => Some(failure),
+            Err(failure) if is_metadata_only => {
+                return Err(Failure { facts: Some(Box::new(self.facts())), ..failure });
+            }
+            // The list of peers may work all the same.
+            Err(failure) => Some(failure.cause),
         };
-        // With this setting, only the metadata service is used, and no peers are listed.
-        if self.settings.find == InstanceFilter::Metadata {
-            return match metadata_failure {
-                Some(failure) if is_metadata_down => {
-                    Err(Failure { facts: Some(Box::new(self.facts())), ..failure })
-                }
-                metadata_failure => {
-                    let note = metadata_failure.map(|failure| failure.cause);
-                    Ok(Found { facts: self.facts(), note, ..Found::default() })
-                }
-            };
+        if is_metadata_only {
+            return Ok(Found { facts: self.facts(), note: metadata_note, ..Found::default() });
         }
-        if settled {
-            self.list_state.backoff_steps = 0;
-        }
-        let mut addresses = None;
-        let has_hourly_quota = matches!(self.settings.kind, CloudKind::Hetzner | CloudKind::DigitalOcean);
-        let pause = if has_hourly_quota { SETTLED_PAUSE_WITH_QUOTA } else { SETTLED_PAUSE };
-        if self.list_state.is_due(began, settled.then_some(pause)) {
-            self.list_state.requested_at = Some(began);
-            self.list_state.backoff_steps = self.list_state.backoff_steps.saturating_add(1);
-            self.list_state.paused_until = None;
-            match self.list(&api, began + LOOKUP_TIMEOUT - TIME_AFTER_LIST).await {
-                Ok(found) => {
-                    addresses = Some(found);
-                    self.list_state.last_error = None;
-                }
-                // Back off only from the API. The metadata service is still polled, because a termination notice
-                // may come at any time.
-                Err(failure) => {
-                    self.list_state.back_off(&failure);
-                    self.list_state.last_error = Some(failure.cause);
-                }
-            }
-        }
+
+        let addresses = self.list_if_due(&api, began, is_settled).await;
+        // The error stands until a list succeeds. It does not pass on the pause that the API has requested, because
+        // the metadata service must still be polled: a termination notice may come at any time.
         if let Some(cause) = &self.list_state.last_error {
             return Err(Failure { facts: Some(Box::new(self.facts())), ..Failure::new(cause) });
         }
-        let notes = [self.list_state.note.clone(), metadata_failure.map(|failure| failure.cause)];
+        let notes = [self.list_state.note.clone(), metadata_note];
         let notes: Vec<String> = notes.into_iter().flatten().collect();
         let note = (!notes.is_empty()).then(|| notes.join("; "));
         // If no list was due, the answer is partial, so that the caller keeps the addresses of the last list.

@@ -32,8 +32,8 @@ impl OpenStack {
         Self { settings, token: CachedToken::default(), nova_url: String::new() }
     }
 
-    /// The cached token, or a new one. Getting a new token also sets `nova_url`.
-    async fn token(&mut self, api: &Api) -> Result<Secret, Failure> {
+    /// Returns the cached token. Without one, logs in at Keystone, and stores the new token and Nova's URL.
+    async fn ensure_logged_in(&mut self, api: &Api) -> Result<Secret, Failure> {
         if let Some(token) = self.token.get_valid() {
             return Ok(token);
         }
@@ -42,64 +42,70 @@ impl OpenStack {
         let credential = json!({ "id": id, "secret": secret.expose() });
         let identity = json!({ "methods": ["application_credential"], "application_credential": credential });
         let body = json!({ "auth": { "identity": identity } });
+
         let what = "keystone";
-        let reply = api
-            .send_checked(&CloudRequest {
-                method: Method::POST,
-                headers: vec![("content-type", "application/json"), ("accept", "application/json")],
-                body: Some(body.to_string().into_bytes()),
-                ..CloudRequest::get(what, format!("{}/auth/tokens", base_url(&self.settings.endpoint, "")))
-            })
-            .await?;
+        let keystone_url = self.settings.endpoint.as_deref().unwrap_or_default();
+        let request = CloudRequest {
+            method: Method::POST,
+            headers: vec![("content-type", "application/json"), ("accept", "application/json")],
+            body: Some(body.to_string().into_bytes()),
+            ..CloudRequest::get(what, format!("{keystone_url}/auth/tokens"))
+        };
+        let reply = api.send_checked(&request).await?;
+
         let token = reply.header("x-subject-token").ok_or_else(|| Failure::new("keystone gave no token"))?;
         let token = Secret::new(token.to_owned());
         let json = read_json(what, &reply)?;
-        let compute =
-            items_at(&json, "/token/catalog").find(|service| text_at(service, "/type") == Some("compute"));
-        let wanted_region = self.settings.region.as_deref();
-        let public_endpoint =
-            compute.into_iter().flat_map(|service| items_at(service, "/endpoints")).find(|endpoint| {
-                text_at(endpoint, "/interface") == Some("public")
-                    && wanted_region.is_none_or(|region| text_at(endpoint, "/region") == Some(region))
-            });
-        let url = public_endpoint.and_then(|endpoint| text_at(endpoint, "/url"));
-        let url =
-            url.ok_or_else(|| Failure::new("keystone's catalogue has no public compute service here"))?;
-        self.nova_url = url.trim_end_matches('/').to_owned();
+        self.nova_url = find_nova_url(&json, self.settings.region.as_deref())
+            .ok_or_else(|| Failure::new("keystone's catalogue has no public compute service here"))?;
         Ok(self.token.store(token, TOKEN_LIFETIME))
     }
 
-    /// `url` builds the request's URL from Nova's, which is known only once there is a token.
-    async fn get(
-        &mut self,
-        api: &Api,
-        what: &str,
-        url: impl Fn(&str) -> String,
-    ) -> Result<HttpResponse, Failure> {
-        let reply =
-            api.get_with_secret(("x-auth-token", &self.token(api).await?), what, url(&self.nova_url)).await?;
+    /// Requests a path from Nova. If Nova refuses the token, tries once more with a new one.
+    async fn get(&mut self, api: &Api, what: &str, path: &str) -> Result<HttpResponse, Failure> {
+        let reply = self.get_once(api, what, path).await?;
         if reply.status != 401 {
             return Ok(reply);
         }
         self.token.forget();
-        api.get_with_secret(("x-auth-token", &self.token(api).await?), what, url(&self.nova_url)).await
+        self.get_once(api, what, path).await
     }
+
+    async fn get_once(&mut self, api: &Api, what: &str, path: &str) -> Result<HttpResponse, Failure> {
+        let token = self.ensure_logged_in(api).await?;
+        let url = format!("{}{path}", self.nova_url);
+        api.get_with_secret(("x-auth-token", &token), what, url).await
+    }
+
+    async fn fetch_metadata(&self, api: &Api) -> Result<Value, Failure> {
+        let url =
+            format!("{}/openstack/latest/meta_data.json", base_url(&self.settings.metadata, METADATA_URL));
+        api.fetch_json(&CloudRequest::get("metadata", url)).await
+    }
+}
+
+/// The public endpoint of the compute service, from the catalogue in Keystone's reply to a login.
+fn find_nova_url(login: &Value, wanted_region: Option<&str>) -> Option<String> {
+    let compute =
+        items_at(login, "/token/catalog").find(|service| text_at(service, "/type") == Some("compute"))?;
+    let endpoint = items_at(compute, "/endpoints").find(|endpoint| {
+        text_at(endpoint, "/interface") == Some("public")
+            && wanted_region.is_none_or(|region| text_at(endpoint, "/region") == Some(region))
+    })?;
+    let url = text_at(endpoint, "/url")?;
+    Some(url.trim_end_matches('/').to_owned())
 }
 
 #[async_trait]
 impl Provider for OpenStack {
     async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
-        let url =
-            format!("{}/openstack/latest/meta_data.json", base_url(&self.settings.metadata, METADATA_URL));
-        let json = api.fetch_json(&CloudRequest::get("metadata", url)).await?;
+        let json = self.fetch_metadata(api).await?;
         let id = text_at(&json, "/uuid").ok_or_else(|| Failure::new("metadata: no uuid"))?;
         Ok(format!("openstack:///{id}"))
     }
 
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
-        let url =
-            format!("{}/openstack/latest/meta_data.json", base_url(&self.settings.metadata, METADATA_URL));
-        let json = api.fetch_json(&CloudRequest::get("metadata", url)).await?;
+        let json = self.fetch_metadata(api).await?;
         Ok(OwnInstance::without_notice(text_at(&json, "/availability_zone").map(str::to_owned)))
     }
 
@@ -109,8 +115,8 @@ impl Provider for OpenStack {
         let mut listing = Listing::new();
         let mut marker = String::new();
         for _ in 0..MAX_PAGES {
-            let url = |nova_url: &str| format!("{nova_url}/servers/detail?limit=500{marker}");
-            let json = require_json(what, self.get(api, what, url).await?)?;
+            let reply = self.get(api, what, &format!("/servers/detail?limit=500{marker}")).await?;
+            let json = require_json(what, reply)?;
             for server in items_at(&json, "/servers") {
                 let tag_value =
                     server.get("metadata").and_then(|metadata| metadata.get(&key)).and_then(Value::as_str);
@@ -131,8 +137,7 @@ impl Provider for OpenStack {
     }
 
     async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
-        let reply =
-            self.get(api, "server", |nova_url| format!("{nova_url}/servers/{}", url_encoded(id))).await?;
+        let reply = self.get(api, "server", &format!("/servers/{}", url_encoded(id))).await?;
         // Only Nova's own `itemNotFound` proves a deletion. A 404 without it may come from a proxy or a wrong URL.
         if reply.status == 404 {
             return read_json("server", &reply).map(|json| json.pointer("/itemNotFound").is_some());

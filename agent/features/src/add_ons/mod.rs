@@ -160,33 +160,31 @@ impl AddOnSeen {
         self.is_doubled_by_muster() && can_replace_pod && !self.has_users_budget
     }
 
-    /// The next step towards k3s's defaults, when two pods are no longer wanted. Removing the stop delay replaces
-    /// the pods, so the second pod stays until that rollout has ended. With one Node it may never end: do not wait.
+    /// The next step towards k3s's defaults, when two pods are no longer wanted.
     fn choose_undoing_step(&self) -> Option<AddOnStep> {
         if !self.is_configured_by_muster() {
-            None
-        } else if self.has_stop_delay {
-            Some(AddOnStep::RemoveStopDelay)
-        } else if self.is_rolling_out && self.has_room_for(2) {
-            None
-        } else {
-            Some(AddOnStep::RemoveConfiguration {
-                add_on: self.add_on,
-                scales_down: self.is_doubled_by_muster(),
-            })
+            return None;
         }
+        if self.has_stop_delay {
+            return Some(AddOnStep::RemoveStopDelay);
+        }
+        // Removing the stop delay has started a rollout, and the second pod stays until that has ended. With only one
+        // Node the rollout may never end, so it is not awaited there.
+        if self.is_rolling_out && self.has_room_for(2) {
+            return None;
+        }
+        Some(AddOnStep::RemoveConfiguration { add_on: self.add_on, scales_down: self.is_doubled_by_muster() })
     }
 
     /// The step that shortens or restores the pings, if one is due. It replaces the pods, so shortening needs two
     /// machines: on a single one, the new pod might not start next to the old one.
-    fn choose_ping_step(&self, preconditions: &Preconditions, are_short: bool) -> Option<AddOnStep> {
+    fn choose_ping_step(&self, wants_short_pings: bool) -> Option<AddOnStep> {
         let is_due = match self.pings {
-            Pings::Default => are_short && self.has_room_for(2),
-            Pings::Short => !are_short,
+            Pings::Default => wants_short_pings && self.has_room_for(2),
+            Pings::Short => !wants_short_pings,
             Pings::SetByUser => false,
         };
-        (is_due && preconditions.may_change_pods)
-            .then_some(AddOnStep::SetPings { add_on: self.add_on, are_short })
+        is_due.then_some(AddOnStep::SetPings { add_on: self.add_on, are_short: wants_short_pings })
     }
 
     fn find_ready_pair(&self) -> Option<[&AddOnPod; 2]> {
@@ -213,28 +211,31 @@ impl Spreader {
         let wants_two_pods = preconditions.spreading == Spreading::On
             || (preconditions.spreading == Spreading::Auto && is_new);
         let wants_short_pings = preconditions.fast_failover.unwrap_or(cluster.is_marked_for_failover);
-        let choose = |seen: &AddOnSeen| {
-            let step = self.choose_step(preconditions, wants_two_pods, seen);
+
+        let mut steps = Vec::from_iter(cluster.stray_budgets.iter().copied().map(AddOnStep::RemoveBudget));
+        for seen in &cluster.add_ons {
+            if let Some(step) = self.choose_spreading_step(preconditions, wants_two_pods, seen) {
+                steps.push(step);
+                continue;
+            }
             // Changing the pings replaces the pods. So wait until Helm has applied Muster's values, without which a
             // pod drops requests when it is replaced.
             let awaits_helm = cluster.is_young && seen.is_configured_by_muster() && seen.replicas < REPLICAS;
-            if awaits_helm {
-                return step;
+            if preconditions.may_change_pods && !awaits_helm {
+                steps.extend(seen.choose_ping_step(wants_short_pings));
             }
-            step.or_else(|| seen.choose_ping_step(preconditions, wants_short_pings))
-        };
-        let mut steps = Vec::from_iter(cluster.stray_budgets.iter().copied().map(AddOnStep::RemoveBudget));
-        steps.extend(cluster.add_ons.iter().filter_map(choose));
+        }
 
-        let uses_values = steps.contains(&AddOnStep::AddSecondPod(AddOn::Traefik))
+        let will_use_helm_values = steps.contains(&AddOnStep::AddSecondPod(AddOn::Traefik))
             || steps.contains(&AddOnStep::MoveValues);
-        if cluster.has_stray_values && !uses_values {
+        if cluster.has_stray_values && !will_use_helm_values {
             steps.push(AddOnStep::RemoveConfiguration { add_on: AddOn::Traefik, scales_down: false });
         }
         steps
     }
 
-    fn choose_step(
+    /// The next step towards two pods on different machines with a budget, or back to k3s's single pod.
+    fn choose_spreading_step(
         &self,
         preconditions: &Preconditions,
         wants_two_pods: bool,
@@ -242,12 +243,11 @@ impl Spreader {
     ) -> Option<AddOnStep> {
         let add_on = seen.add_on;
         let wants_budget = wants_two_pods && seen.needs_budget();
-        if wants_budget != seen.has_budget {
-            return Some(if wants_budget {
-                AddOnStep::AddBudget(add_on)
-            } else {
-                AddOnStep::RemoveBudget(add_on)
-            });
+        if wants_budget && !seen.has_budget {
+            return Some(AddOnStep::AddBudget(add_on));
+        }
+        if !wants_budget && seen.has_budget {
+            return Some(AddOnStep::RemoveBudget(add_on));
         }
         // Remove Muster's values even during a pause, because a user's values (ACME, say) may not work with two pods.
         if seen.author == Author::Both {
@@ -269,11 +269,11 @@ impl Spreader {
         if preconditions.is_draining || !seen.is_doubled_by_muster() {
             return None;
         }
-        self.separate_pods(seen)
+        self.choose_eviction(seen)
     }
 
-    /// Evicts one pod if both run on one machine, unless that was already tried with the same set of machines.
-    fn separate_pods(&self, seen: &AddOnSeen) -> Option<AddOnStep> {
+    /// The eviction of one pod if both run on one machine, unless that was already tried with the same machines.
+    fn choose_eviction(&self, seen: &AddOnSeen) -> Option<AddOnStep> {
         let [first, second] = seen.find_ready_pair()?;
         if first.node != second.node {
             return None;

@@ -7,10 +7,13 @@
 //! - If none of them gets an answer, the machine with the highest rank probes for the address and takes it.
 //! - Every move is announced: by the new holder, or by the others if the holder is outside the election.
 //!
-//! A "partner" is a peer with which adverts pass in both directions. A "rival" is a machine outside the election
-//! that has the address, too. A "check" is a connection to the address, and a "probe" is an ARP or neighbour
-//! discovery query for it. A few machines, the "judges", also check a live holder, and put their "verdict" in their
-//! adverts. All input is [`Heard`] and all output is [`Output`], so tests can use virtual time.
+//! Terms:
+//! - A *partner* is a peer with which adverts pass in both directions.
+//! - A *rival* is a machine outside the election that has the address, too.
+//! - A *check* is a TCP connection to the address. A *probe* is an ARP or neighbour discovery query for it.
+//! - The *judges* are the few machines that check even a live holder. Their adverts carry the result, the *verdict*.
+//!
+//! All input is [`Heard`] and all output is [`Output`], so tests can use virtual time.
 
 mod advert;
 mod holder_monitor;
@@ -115,7 +118,7 @@ enum State {
     Deferring {
         since: Instant,
         /// The lowest number of partners that it has had since then.
-        partners: usize,
+        fewest_partners: usize,
     },
 }
 
@@ -163,17 +166,25 @@ impl Election {
         }
     }
 
-    /// Processes what was heard, and returns whether the address should be on this machine's interface. `is_held`
-    /// says whether it is there now.
-    pub fn decide(&mut self, now: Instant, conditions: Conditions, is_held: bool, heard: Vec<Heard>) -> bool {
+    /// Processes what was heard, and returns whether the address should be on this machine's interface.
+    /// `is_held_now` says whether it is there.
+    pub fn decide(
+        &mut self,
+        now: Instant,
+        conditions: Conditions,
+        is_held_now: bool,
+        heard: Vec<Heard>,
+    ) -> bool {
         // After a hang or a suspension, nothing is known about the link, or about the time in between.
-        if now > self.now + DOWN_INTERVAL {
+        let previous_round_at = self.now;
+        if now > previous_round_at + DOWN_INTERVAL {
             self.received_at = None;
-            self.neighbours.doubt_link(self.now);
+            self.neighbours.doubt_link(previous_round_at);
         }
         self.now = now;
         self.conditions = conditions;
-        self.ranking.update(now, if self.is_unplugged() { None } else { conditions.fitness });
+        let fitness = if self.is_unplugged() { None } else { conditions.fitness };
+        self.ranking.update(now, fitness);
 
         let holders_before = self.peers.count_holders();
         let had_deaf_holder = self.peers.has_deaf_holder();
@@ -183,21 +194,22 @@ impl Election {
             self.hear(event);
         }
         self.monitor.follow(self.peers.holder());
+        let has_api = conditions.fitness.is_some_and(|fitness| fitness.has_api);
+        self.neighbours.follow_partners(now, self.peers.partners().count(), has_api);
 
         if self.is_held {
             self.ranking.record_reachability(now, self.peers.is_reached());
-        }
-        let has_api = conditions.fitness.is_some_and(|fitness| fitness.has_api);
-        self.neighbours.follow_partners(now, self.peers.partners().count(), has_api);
-        // A second holder may have drawn the clients away. Win them back with a new announcement once it is gone, or
-        // once it is "deaf": it receives no adverts, and so will never give way.
-        let has_gone_deaf = self.peers.has_deaf_holder() && !had_deaf_holder;
-        let has_other_holder_left = self.peers.count_holders() < holders_before;
-        if self.is_held && (has_gone_deaf || has_other_holder_left) {
-            self.neighbours.announce_from(now);
+
+            // A second holder may have drawn the clients away. Win them back with a new announcement once it is gone,
+            // or once it is "deaf": it receives no adverts, and so will never give way.
+            let has_other_holder_left = self.peers.count_holders() < holders_before;
+            let has_other_holder_gone_deaf = self.peers.has_deaf_holder() && !had_deaf_holder;
+            if has_other_holder_left || has_other_holder_gone_deaf {
+                self.neighbours.announce_from(now);
+            }
         }
 
-        self.state = self.next_state(is_held);
+        self.state = self.advance_state(is_held_now);
         self.state == State::Active
     }
 
@@ -215,22 +227,15 @@ impl Election {
         }
 
         self.is_unreachable = self.judge_unreachable();
-        self.neighbours.follow_reachability(now, is_held && self.is_reached() == Some(true));
+        let is_reached_here = is_held && self.is_reached() == Some(true);
+        self.neighbours.follow_reachability(now, is_reached_here);
 
-        let advert = self.advert();
-        let is_due = now >= self.next_advert_at || self.last_advert.as_ref() != Some(&advert);
-        if is_due {
-            self.next_advert_at = now + ADVERT_INTERVAL;
-            self.last_advert = Some(advert.clone());
-        }
-
-        Output {
-            advert: is_due.then_some(advert),
-            // The holder makes no check, because its own kernel would answer it.
-            check: if is_held { None } else { self.monitor.start_due_check(now, self.peers.is_judge()) },
-            sends_probe: self.neighbours.take_probe(now, self.probe_interval()),
-            announced_mac: self.take_announcement(),
-        }
+        let advert = self.take_due_advert();
+        // The holder makes no check, because its own kernel would answer it.
+        let check = if is_held { None } else { self.monitor.start_due_check(now, self.peers.is_judge()) };
+        let sends_probe = self.neighbours.take_due_probe(now, self.probe_interval());
+        let announced_mac = self.take_due_announcement();
+        Output { advert, check, sends_probe, announced_mac }
     }
 
     /// When the next round is due, unless something is heard or the conditions change.
@@ -249,8 +254,10 @@ impl Election {
     }
 
     pub fn holder(&self) -> Option<Holder> {
+        if self.is_held {
+            return Some(Holder::This);
+        }
         match self.state {
-            _ if self.is_held => Some(Holder::This),
             State::Deferring { .. } => Some(Holder::Unadvertised(self.neighbours.rival())),
             _ => self.monitor.holder(self.now),
         }
@@ -306,27 +313,42 @@ impl Election {
         }
     }
 
-    /// The MAC address to announce as the floating address's in this round, if any.
-    fn take_announcement(&mut self) -> Option<MacAddress> {
+    /// Returns the advert if it has changed or its interval has passed, and records it as sent.
+    fn take_due_advert(&mut self) -> Option<Advert> {
+        let advert = self.advert();
+        if self.now < self.next_advert_at && self.last_advert.as_ref() == Some(&advert) {
+            return None;
+        }
+        self.next_advert_at = self.now + ADVERT_INTERVAL;
+        self.last_advert = Some(advert.clone());
+        Some(advert)
+    }
+
+    /// Records the present holder. Returns its MAC address if this machine must announce that now.
+    fn take_due_announcement(&mut self) -> Option<MacAddress> {
         match self.holder()? {
             Holder::This => {
-                self.neighbours.note_holder(self.own.mac);
-                let is_due = self.state == State::Active && self.neighbours.take_announcement(self.now);
-                is_due.then_some(self.own.mac)
+                self.neighbours.replace_holder(self.own.mac);
+                if self.state != State::Active {
+                    return None;
+                }
+                self.neighbours.take_due_announcement(self.now).then_some(self.own.mac)
             }
+            // A peer makes its own announcements.
             Holder::Peer(mac) => {
-                self.neighbours.note_holder(mac);
+                self.neighbours.replace_holder(mac);
                 None
             }
             // A holder outside the election does not announce a move, so this machine does. The holder must have
             // answered a check, because ARP alone may name a dead machine.
-            Holder::Unadvertised(mac) => {
-                let mac = self.neighbours.rival().or(mac)?;
+            Holder::Unadvertised(last_known_mac) => {
+                let mac = self.neighbours.rival().or(last_known_mac)?;
                 if !self.monitor.was_last_check_answered() || self.neighbours.is_router(mac) {
                     return None;
                 }
-                let previous = self.neighbours.note_holder(mac)?;
-                (previous != mac).then_some(mac)
+                let previous_mac = self.neighbours.replace_holder(mac);
+                let has_moved = previous_mac.is_some_and(|previous| previous != mac);
+                has_moved.then_some(mac)
             }
         }
     }
@@ -341,15 +363,23 @@ impl Election {
         if self.is_held || !self.peers.is_judge() { None } else { self.monitor.verdict() }
     }
 
+    /// The new value of `is_unreachable`.
     fn judge_unreachable(&self) -> bool {
-        let holder_rank = self.peers.holder().and_then(|peer| peer.advert.rank);
-        match self.is_reached() {
-            Some(true) => false,
-            // A holder lowers ("demotes") its rank when checks fail. If it still holds, no machine has taken over.
-            Some(false) if self.is_held || holder_rank.is_some_and(Rank::is_demoted) => true,
-            // Keep the last result until a new holder is judged, but only if this machine is a judge with partners.
-            _ => self.is_unreachable && self.peers.is_judge() && !self.peers.was_alone(self.now),
+        let is_reached = self.is_reached();
+        if is_reached == Some(true) {
+            return false;
         }
+
+        // A holder lowers ("demotes") its rank when checks fail. If it still holds, no machine has taken over.
+        let holder_rank = self.peers.holder().and_then(|peer| peer.advert.rank);
+        let lacks_successor = self.is_held || holder_rank.is_some_and(Rank::is_demoted);
+        if is_reached == Some(false) && lacks_successor {
+            return true;
+        }
+
+        // The holder is not judged yet, or may still hand over. Only a judge with partners keeps its last result.
+        let keeps_last_result = self.peers.is_judge() && !self.peers.was_alone(self.now);
+        keeps_last_result && self.is_unreachable
     }
 
     fn hear(&mut self, heard: Heard) {
@@ -359,22 +389,7 @@ impl Election {
         }
 
         match heard {
-            Heard::Advert(advert) => {
-                let (holds, was_alone) = (advert.holds, advert.was_alone);
-                let earlier = self.peers.insert(now, advert);
-                let held_before = earlier.as_ref().is_some_and(|earlier| earlier.holds);
-                if held_before && !holds {
-                    self.monitor = HolderMonitor::new(now);
-                }
-                // Announce again, because a new second holder may have drawn the clients away. So may a peer that
-                // was cut off too briefly to be missed here. Not if this machine was cut off, as it is then about to
-                // give way.
-                let was_cut_off = was_alone && earlier.is_some_and(|earlier| !earlier.was_alone);
-                let is_challenged = (holds && !held_before) || was_cut_off;
-                if self.is_held && is_challenged && !self.peers.was_alone(now) {
-                    self.neighbours.announce_from(now);
-                }
-            }
+            Heard::Advert(advert) => self.hear_advert(advert),
             Heard::Checked(answer) => self.monitor.note_answer(now, answer),
             // A peer's ARP is ignored, because its adverts say whether it has the address.
             Heard::InUse(mac) if self.peers.has_mac(mac) => {}
@@ -386,6 +401,29 @@ impl Election {
             Heard::InUse(mac) => self.monitor.record_mac(now, mac),
             Heard::Router(mac) => self.neighbours.note_router(now, mac),
             Heard::Noise => {}
+        }
+    }
+
+    fn hear_advert(&mut self, advert: Advert) {
+        let now = self.now;
+        let peer_holds = advert.holds;
+        let peer_reports_cut_off = advert.was_alone;
+        let previous_advert = self.peers.insert(now, advert);
+
+        let peer_held = previous_advert.as_ref().is_some_and(|previous| previous.holds);
+        if peer_held && !peer_holds {
+            self.monitor = HolderMonitor::new(now);
+        }
+
+        // A holder announces again if the peer may have drawn the clients away: the peer has just taken the address,
+        // too, or it was cut off so briefly that this machine never missed it.
+        let is_new_holder = peer_holds && !peer_held;
+        let was_briefly_cut_off =
+            peer_reports_cut_off && previous_advert.is_some_and(|previous| !previous.was_alone);
+        // But a holder that was cut off itself stays quiet, because it is about to give way.
+        let defends_address = self.is_held && !self.peers.was_alone(now);
+        if defends_address && (is_new_holder || was_briefly_cut_off) {
+            self.neighbours.announce_from(now);
         }
     }
 
@@ -402,11 +440,12 @@ impl Election {
         }
     }
 
+    /// How often to repeat the probe, while there is a doubt about this link or about who has the address.
     fn probe_interval(&self) -> Option<Duration> {
         let may_have_rival = self.is_held && self.conditions.has_silent_server;
         let may_be_cut_off =
             self.is_held && self.conditions.has_peers && self.peers.partners().next().is_none();
-        let lacks_mac = match self.holder() {
+        let is_holder_mac_in_doubt = match self.holder() {
             Some(Holder::Unadvertised(mac)) => mac.is_none() || self.monitor.may_have_moved(),
             Some(Holder::This | Holder::Peer(_)) | None => false,
         };
@@ -415,7 +454,7 @@ impl Election {
             Some(ADVERT_INTERVAL)
         } else if self.neighbours.rival().is_some() || may_be_cut_off {
             Some(neighbours::FAST_PROBE_INTERVAL)
-        } else if may_have_rival || lacks_mac {
+        } else if may_have_rival || is_holder_mac_in_doubt {
             Some(neighbours::SLOW_PROBE_INTERVAL)
         } else {
             None

@@ -27,23 +27,33 @@ pub use step::{AddressStep, Duty, Program};
 /// After this time without a health check from it, an external load balancer counts as removed.
 const BALANCER_GONE_AFTER: Duration = Duration::from_secs(3_600);
 
+const JOIN_ELECTION: AddressStep = AddressStep::Hold { may: true };
+const LEAVE_ELECTION: AddressStep = AddressStep::Hold { may: false };
+
 impl Feature for Address {
     const NAME: &str = "address";
     type Step = AddressStep;
 
     fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<AddressStep> {
-        let fallbacks = Duty::ALL.into_iter().filter_map(|duty| choose_fallback_step(seen, settings, duty));
-        let unwanted =
-            seen.own.managed_programs.iter().filter(|program| !needs_program(seen, settings, **program));
-        let mut steps = Vec::from_iter(unwanted.map(|program| AddressStep::GiveBack(*program)));
+        let election_step = choose_election_step(seen, settings);
+        let mut steps = Vec::new();
 
-        match choose_election_step(seen, settings) {
-            // `Hold { may: false }` leaves the election. Do that first, or its task would restart the programs.
-            Some(leave @ AddressStep::Hold { may: false }) => steps.insert(0, leave),
-            // Join the election last, because an unwanted program would still have the API's port or the address.
-            join => steps.extend(join),
+        // Leave the election first, or its task would restart the programs that are stopped next.
+        if election_step == Some(LEAVE_ELECTION) {
+            steps.push(LEAVE_ELECTION);
         }
-        Work::of(steps.into_iter().chain(fallbacks))
+        for program in &seen.own.managed_programs {
+            if !needs_program(seen, settings, *program) {
+                steps.push(AddressStep::GiveBack(*program));
+            }
+        }
+        // Join only now, because an unwanted program would still have the API's port or the address.
+        if election_step == Some(JOIN_ELECTION) {
+            steps.push(JOIN_ELECTION);
+        }
+
+        steps.extend(Duty::ALL.into_iter().filter_map(|duty| choose_fallback_step(seen, settings, duty)));
+        Work::of(steps)
     }
 
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
@@ -56,7 +66,8 @@ impl Feature for Address {
             return None;
         }
 
-        let detail = format!("this agent leaves: {}", seen.requests.leave.as_ref()?.reason);
+        let leave = seen.requests.leave.as_ref()?;
+        let detail = format!("this agent leaves: {}", leave.reason);
         let why = Why::new(Rule::Leaving, detail, "its load balancer gets a few seconds to drop it");
         Some(Hold::new(Phase::Degraded, why, None, WAITING_TICK))
     }
@@ -64,8 +75,11 @@ impl Feature for Address {
 
 fn choose_election_step(seen: View<'_, Address>, settings: &Settings) -> Option<AddressStep> {
     let address = seen.own.floating?;
-    let should_take_part = takes_part(seen, address, settings);
-    (should_take_part != address.takes_part).then_some(AddressStep::Hold { may: should_take_part })
+    match (address.takes_part, should_take_part(seen, address, settings)) {
+        (false, true) => Some(JOIN_ELECTION),
+        (true, false) => Some(LEAVE_ELECTION),
+        _ => None,
+    }
 }
 
 fn choose_fallback_step(seen: View<'_, Address>, settings: &Settings, duty: Duty) -> Option<AddressStep> {
@@ -110,19 +124,21 @@ fn is_balancer(seen: View<'_, Address>, settings: &Settings) -> bool {
     settings.is_balancer && seen.record.data == Data::None
 }
 
-fn takes_part(seen: View<'_, Address>, address: AddressSeen, settings: &Settings) -> bool {
+fn should_take_part(seen: View<'_, Address>, address: AddressSeen, settings: &Settings) -> bool {
     if is_balancer(seen, settings) {
         return !has_resigned(seen) && seen.record.certificate.is_some();
     }
     if is_outranked(seen.record, seen.peers) {
         return false;
     }
+    if seen.record.is_member_server() {
+        return true;
+    }
 
     // A server is no member during a restore or a recovery, but its pods keep serving, so it stays in the election.
     let may_serve_ingress =
         seen.own.traffic.is_web_open != Some(false) && seen.record.role() != Some(Role::Agent);
-    let keeps_taking_part = address.takes_part && may_serve_ingress && seen.requests.leave.is_none();
-    seen.record.is_member_server() || keeps_taking_part
+    address.takes_part && may_serve_ingress && seen.requests.leave.is_none()
 }
 
 /// The facts that the election needs. The election's own task fills in whether the interface has a carrier.
@@ -141,10 +157,12 @@ pub fn judge_conditions(seen: View<'_, Address>, settings: &Settings) -> Conditi
 /// Whether `mac` may belong to a cluster member. While an unreachable server's MAC address is unknown, as after a
 /// restart of Muster, any address may be that server's.
 fn may_be_member(seen: View<'_, Address>, mac: MacAddress) -> bool {
+    if seen.heard().any(|claim| claim.traffic.mac == Some(mac)) {
+        return true;
+    }
     let has_known_mac =
         |node: IpAddr| seen.heard().any(|claim| claim.address == node && claim.traffic.mac.is_some());
-
-    seen.heard().any(|claim| claim.traffic.mac == Some(mac)) || !list_silent_voters(seen).all(has_known_mac)
+    list_silent_voters(seen).any(|node| !has_known_mac(node))
 }
 
 fn list_silent_voters(seen: View<'_, Address>) -> impl Iterator<Item = IpAddr> {

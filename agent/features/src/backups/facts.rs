@@ -81,7 +81,8 @@ impl BackupsSeen {
     /// Records the end of a test. A failure on an overloaded machine (`was_starved`) may be due to the load, so it is
     /// not reported. But a bad backup looks the same, so a second failure in a row is reported.
     pub fn record_test(&mut self, now_unix: i64, failure: Option<String>, was_starved: bool) {
-        // A passed test makes the next one due a week later. So after a week's gap, another machine has passed one.
+        // Two failures count as consecutive only within a week. Tests are weekly, and a failed one is retried sooner,
+        // so a longer gap means that another machine has passed a test in between.
         let is_retry = self.tested_unix.is_some_and(|at| now_unix.saturating_sub(at) < 7 * DAY);
         let follows_failure = self.has_test_failed && is_retry;
 

@@ -32,7 +32,9 @@ pub enum Stage {
 
 impl Stage {
     pub fn of(seen: View<'_, Backups>) -> Option<Self> {
-        progress_if_ending(seen)?;
+        if !is_ending_server(seen) {
+            return None;
+        }
 
         Some(if has_stopped(seen) {
             Self::Stopped
@@ -53,7 +55,7 @@ impl Stage {
 
 /// Whether the store has every write, so that this machine may go.
 pub fn is_stored(seen: View<'_, Backups>) -> bool {
-    has_stopped(seen) && progress_if_last_server(seen).is_some_and(|progress| progress.has_database)
+    has_stopped(seen) && find_progress(seen).is_some_and(|progress| progress.has_database)
 }
 
 /// Whether this is the last server, its machine ends, and its k3s is down.
@@ -63,32 +65,38 @@ pub(super) fn has_stopped(seen: View<'_, Backups>) -> bool {
 
 /// Whether a final backup is due: this is the last server of a cluster with a store, and its machine ends.
 pub(super) fn is_due(seen: View<'_, Backups>) -> bool {
-    progress_if_last_server(seen).is_some()
+    let is_last_server = seen.record.voters.keys().eq([&seen.node.name]);
+    // A server that asks its scaling group to keep it makes no final backup. That would leave it alive with k3s
+    // stopped, and no machine could take its place.
+    is_last_server && is_ending_server(seen) && !seen.core.objects_to_end()
 }
 
-/// The backup's progress, if this is a server that ends in a cluster with etcd and a store. Otherwise `None`.
-fn progress_if_ending(seen: View<'_, Backups>) -> Option<&FinalBackupSeen> {
-    let progress = seen.own.local.as_ref()?.final_backup.as_ref()?;
+/// Whether this is a server that ends, and has current etcd data and a store to save it in.
+fn is_ending_server(seen: View<'_, Backups>) -> bool {
+    let has_store = find_progress(seen).is_some();
     let is_ending = seen.core.is_unattended() && seen.record.is_member_server();
+    if !has_store || !is_ending || seen.core.datastore() != Datastore::Etcd {
+        return false;
+    }
 
     // If a peer's cluster of a later era has replaced this one, this old data must not become the newest backup.
     // Peers without a cluster do not count, because they may be waiting to restore this very backup.
     let mut clusters = seen.live().filter_map(|claim| claim.certificate.as_ref());
     let is_outdated = clusters.any(|other| other.era > seen.record.era);
-    (is_ending && !is_outdated && seen.core.datastore() == Datastore::Etcd).then_some(progress)
+    !is_outdated
 }
 
-/// The backup's progress, if this is the last server and it ends. `None` if the server asks its scaling group to keep
-/// it. A final backup would then leave it alive with k3s stopped, and no machine could take its place.
-fn progress_if_last_server(seen: View<'_, Backups>) -> Option<&FinalBackupSeen> {
-    let is_last = seen.record.voters.keys().eq([&seen.node.name]);
-    let progress = progress_if_ending(seen)?;
-    (is_last && !seen.core.objects_to_end()).then_some(progress)
+/// `None` without a store.
+fn find_progress(seen: View<'_, Backups>) -> Option<&FinalBackupSeen> {
+    seen.own.local.as_ref()?.final_backup.as_ref()
 }
 
 /// Plans a snapshot if this server ends and no other one stays. The snapshot runs in the background.
 pub(super) fn plan_snapshot(seen: View<'_, Backups>) -> Option<FinalStep> {
-    let progress = progress_if_ending(seen)?;
+    if !is_ending_server(seen) {
+        return None;
+    }
+    let progress = find_progress(seen)?;
     let is_needed = seen.core.serves() && !progress.has_snapshot && !seen.core.has_staying_server();
 
     (is_needed && may_begin(seen, progress)).then_some(FinalStep::StoreSnapshot)
@@ -100,24 +108,27 @@ fn may_begin(seen: View<'_, Backups>, progress: &FinalBackupSeen) -> bool {
 
 /// Keeps the last server in the cluster while k3s serves, and stops k3s once the store has a snapshot.
 pub(super) fn hold_until_snapshot(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
-    let progress = progress_if_last_server(seen)?;
-    if !is_only_voter(seen.k3s.members.yes()?, &seen.node.name) {
+    let members = seen.k3s.members.yes()?;
+    if !is_due(seen) || !is_only_voter(members, &seen.node.name) {
         return None;
     }
 
-    hold_for_step(seen, progress, progress.has_snapshot.then_some(FinalStep::StopK3s))
+    let progress = find_progress(seen)?;
+    // Until the snapshot is stored there is no step here, because `plan_snapshot` plans the upload.
+    let step = progress.has_snapshot.then_some(FinalStep::StopK3s);
+    Some(hold_for_step(seen, progress, step))
 }
 
 /// Uploads the database once k3s is down. k3s stays down until the machine boots again, or its termination notice
 /// is withdrawn.
 pub(super) fn hold_until_database(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
-    let progress = progress_if_last_server(seen)?;
     let has_server_to_join = seen.core.find_join_server().is_some();
     if !has_stopped(seen) || has_server_to_join {
         return None;
     }
+    let progress = find_progress(seen)?;
     if !progress.has_database {
-        return hold_for_step(seen, progress, Some(FinalStep::StoreDatabase));
+        return Some(hold_for_step(seen, progress, Some(FinalStep::StoreDatabase)));
     }
 
     let detail = "this is the last server; k3s is stopped, and the bucket has its final backup";
@@ -129,7 +140,7 @@ fn hold_for_step(
     seen: View<'_, Backups>,
     progress: &FinalBackupSeen,
     step: Option<FinalStep>,
-) -> Option<Hold<BackupStep>> {
+) -> Hold<BackupStep> {
     let next = match &progress.failure {
         Some(failure) => format!("its final backup has failed, and is tried again: {}", failure.cause),
         None => "it stops k3s, and puts a final backup into the bucket".to_owned(),
@@ -138,7 +149,7 @@ fn hold_for_step(
         Why::new(Rule::FinalBackup, "this is the last server, and its machine is being terminated", next);
 
     let step = if may_begin(seen, progress) { step.map(BackupStep::Final) } else { None };
-    Some(Hold::new(Phase::Degraded, why, step, FAST_TICK))
+    Hold::new(Phase::Degraded, why, step, FAST_TICK)
 }
 
 #[cfg(test)]

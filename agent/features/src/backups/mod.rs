@@ -28,9 +28,16 @@ impl Feature for Backups {
     }
 
     fn plan(seen: View<'_, Self>, settings: &Settings, situation: Situation<'_>) -> Work<BackupStep> {
-        let snapshot = if situation.remains_server { final_backup::plan_snapshot(seen) } else { None };
-        let routine = schedule::next_step(seen, settings, situation);
-        Work::of(snapshot.map(BackupStep::Final).into_iter().chain(routine.map(BackupStep::Routine)))
+        let mut steps = Vec::new();
+        if situation.remains_server
+            && let Some(snapshot) = final_backup::plan_snapshot(seen)
+        {
+            steps.push(BackupStep::Final(snapshot));
+        }
+        if let Some(routine) = schedule::next_step(seen, settings, situation) {
+            steps.push(BackupStep::Routine(routine));
+        }
+        Work::of(steps)
     }
 
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {

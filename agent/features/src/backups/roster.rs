@@ -11,16 +11,51 @@ use muster_core::gossip::Role;
 use muster_core::types::Instance;
 use muster_core::types::recovery::recovery_number;
 
-/// Builds the roster; `None` while this machine knows no cluster. A server whose instance is unknown is listed as
-/// unidentified, so that no cloud can ever prove it gone.
+/// Builds the roster; `None` while this machine knows no cluster.
 pub fn build_roster(seen: View<'_>, settings: &Settings) -> Option<Roster> {
     let certificate = seen.record.certificate.as_ref()?;
-    // Each server's instance, if it is known, and its name. Duplicates vanish when this becomes a map.
-    let mut servers = vec![(seen.instances.own.as_ref(), seen.node.name.as_str())];
+    let recovery = recovery_number(seen.record.recovery.as_ref());
+
+    // After a restore, `rewind` names the restored backup, and the first data version of the restored cluster.
+    let restored_backup = seen.record.recovery.as_ref().and_then(|recovery| recovery.restores.clone());
+    let since = DataVersion { era: certificate.era, recovery, revision: 0 };
+    Some(Roster {
+        is_paused: seen.core.is_paused(),
+        recovery,
+        rewind: restored_backup.map(|backup| Rewind { backup, since }),
+        servers: map_instances_to_names(seen, settings),
+        ..Roster::of(certificate)
+    })
+}
+
+struct Server<'a> {
+    name: &'a str,
+    instance: Option<&'a Instance>,
+}
+
+/// Empty outside a cloud. An unknown instance is listed as unidentified, so that no cloud can ever prove it gone.
+fn map_instances_to_names(seen: View<'_>, settings: &Settings) -> BTreeMap<Instance, String> {
+    let servers = list_servers(seen);
+    let is_in_cloud = seen.has_cloud(settings) || servers.iter().any(|server| server.instance.is_some());
+    if !is_in_cloud {
+        return BTreeMap::new();
+    }
+
+    let mut names = BTreeMap::new();
+    for Server { name, instance } in servers {
+        let instance = instance.cloned().unwrap_or_else(|| Instance::unidentified(name));
+        names.insert(instance, name.to_owned());
+    }
+    names
+}
+
+/// This machine, the live servers, and etcd's members. A server may appear more than once.
+fn list_servers(seen: View<'_>) -> Vec<Server<'_>> {
+    let mut servers = vec![Server { name: &seen.node.name, instance: seen.instances.own.as_ref() }];
 
     // A machine gossips its role before k3s starts, so it is listed before it can become an etcd voter.
     let live = seen.live_members().filter(|claim| claim.role == Role::Server);
-    servers.extend(live.map(|claim| (claim.instance.as_ref(), claim.name.as_str())));
+    servers.extend(live.map(|claim| Server { name: &claim.name, instance: claim.instance.as_ref() }));
 
     let members: Vec<&str> = match seen.k3s.members.yes() {
         Some(members) => members.iter().map(|member| &*member.node).collect(),
@@ -33,26 +68,11 @@ pub fn build_roster(seen: View<'_>, settings: &Settings) -> Option<Roster> {
     for name in members.into_iter().filter(|name| !name.is_empty() && *name != seen.node.name) {
         let instances = instances_named(seen, name);
         if instances.is_empty() {
-            servers.push((None, name));
+            servers.push(Server { name, instance: None });
         }
-        servers.extend(instances.into_iter().map(|instance| (Some(instance), name)));
+        servers.extend(instances.into_iter().map(|instance| Server { name, instance: Some(instance) }));
     }
-
-    let is_in_cloud = seen.has_cloud(settings) || servers.iter().any(|(instance, _)| instance.is_some());
-    let identify = |(instance, name): (Option<&Instance>, &str)| {
-        (instance.cloned().unwrap_or_else(|| Instance::unidentified(name)), name.to_owned())
-    };
-    let recovery = recovery_number(seen.record.recovery.as_ref());
-    // After a restore, `rewind` names the restored backup, and the first data version of the restored cluster.
-    let since = DataVersion { era: certificate.era, recovery, revision: 0 };
-    let restored_backup = seen.record.recovery.as_ref().and_then(|recovery| recovery.restores.clone());
-    Some(Roster {
-        is_paused: seen.core.is_paused(),
-        recovery,
-        rewind: restored_backup.map(|backup| Rewind { backup, since }),
-        servers: if is_in_cloud { servers.into_iter().map(identify).collect() } else { BTreeMap::new() },
-        ..Roster::of(certificate)
-    })
+    servers
 }
 
 /// The instances that the member `name` may run on, by its Node and by gossip. Names are reused, so there may be

@@ -49,9 +49,6 @@ struct Inputs<'a> {
     holders: Vec<Holder<'a>>,
 }
 
-/// The first step that is due is taken.
-const STEPS: &[fn(&Inputs<'_>) -> Option<RoutineStep>] = &[prune, make_or_copy, test, upload];
-
 pub(super) fn next_step(
     seen: View<'_, Backups>,
     settings: &Settings,
@@ -83,16 +80,20 @@ pub(super) fn next_step(
         serves: seen.core.serves() && situation.phase == Phase::Serving,
     };
     let inputs = Inputs { seen, settings, here, holders: others.chain([this_machine]).collect() };
-    STEPS.iter().find_map(|step| step(&inputs))
+
+    plan_prune(&inputs)
+        .or_else(|| plan_make_or_copy(&inputs))
+        .or_else(|| plan_test(&inputs))
+        .or_else(|| plan_upload(&inputs))
 }
 
-fn prune(inputs: &Inputs<'_>) -> Option<RoutineStep> {
+fn plan_prune(inputs: &Inputs<'_>) -> Option<RoutineStep> {
     let has_listened = inputs.seen.core.running_for() >= FIRST_PRUNE_DELAY;
     (inputs.here.needs_pruning && has_listened)
         .then(|| RoutineStep::Prune { keep: find_last_tested(&inputs.holders) })
 }
 
-fn make_or_copy(inputs: &Inputs<'_>) -> Option<RoutineStep> {
+fn plan_make_or_copy(inputs: &Inputs<'_>) -> Option<RoutineStep> {
     let Inputs { seen, settings, here, holders } = inputs;
     let backoff = |failures| match failures {
         0 => MIN_INTERVAL,
@@ -112,7 +113,7 @@ fn make_or_copy(inputs: &Inputs<'_>) -> Option<RoutineStep> {
     Some(RoutineStep::Copy { id: id.to_owned(), from: find_sources(inputs, id) })
 }
 
-fn test(inputs: &Inputs<'_>) -> Option<RoutineStep> {
+fn plan_test(inputs: &Inputs<'_>) -> Option<RoutineStep> {
     let Inputs { seen, here, holders, .. } = inputs;
     // With an external database, a backup holds only files, so there is no snapshot to test.
     if seen.core.datastore() == Datastore::Database || is_removed(inputs) {
@@ -132,15 +133,22 @@ fn is_removed(inputs: &Inputs<'_>) -> bool {
     inputs.seen.peers.removed.contains(&inputs.seen.node.id)
 }
 
-fn upload(inputs: &Inputs<'_>) -> Option<RoutineStep> {
+fn plan_upload(inputs: &Inputs<'_>) -> Option<RoutineStep> {
     let id = inputs.here.pending_upload.as_ref()?;
-    // The backoff applies only to the backup that failed, and ends once a later check finds the store writable.
-    let failure = inputs.here.last_failed_upload.as_ref().filter(|(_, failed_id)| failed_id == id);
-    let writable_at =
-        inputs.here.store_check.as_ref().filter(|(_, check)| check.can_write()).map(|(at, _)| *at);
-    let is_backing_off =
-        failure.is_some_and(|(at, _)| inputs.seen.age(*at) < RETRY_DELAY && writable_at < Some(*at));
-    (!is_backing_off).then(|| RoutineStep::Upload { id: id.clone(), keep: find_last_tested(&inputs.holders) })
+    if is_upload_backing_off(inputs, id) {
+        return None;
+    }
+    Some(RoutineStep::Upload { id: id.clone(), keep: find_last_tested(&inputs.holders) })
+}
+
+/// The backoff applies only to the backup that failed, and ends early if a later check finds the store writable.
+fn is_upload_backing_off(inputs: &Inputs<'_>, id: &str) -> bool {
+    let Some((failed_at, failed_id)) = &inputs.here.last_failed_upload else { return false };
+    let is_writable_again = match &inputs.here.store_check {
+        Some((checked_at, check)) => checked_at >= failed_at && check.can_write(),
+        None => false,
+    };
+    failed_id == id && inputs.seen.age(*failed_at) < RETRY_DELAY && !is_writable_again
 }
 
 /// The addresses of the other machines whose newest backup is `id`.
@@ -167,37 +175,53 @@ fn newest<'a>(holders: &[Holder<'a>], now_unix: i64) -> Option<&'a str> {
     ranks.max().map(|rank| rank.id)
 }
 
-/// For how long a backup has been due: by the schedule, after a change of settings, or after a restore.
+/// For how long a backup has been due, by the oldest of three reasons. `None` if none is due.
 fn find_overdue(inputs: &Inputs<'_>) -> Option<Duration> {
-    let Inputs { seen, settings, here, holders } = inputs;
+    let reasons =
+        [overdue_by_schedule(inputs), overdue_after_settings_change(inputs), overdue_after_restore(inputs)];
+    reasons.into_iter().flatten().max()
+}
+
+fn overdue_by_schedule(inputs: &Inputs<'_>) -> Option<Duration> {
+    let Inputs { settings, here, holders, .. } = inputs;
+    let past_first_delay = time_past_first_delay(inputs)?;
+    let Some(made_unix) = newest(holders, here.now_unix).and_then(made_at) else {
+        return Some(past_first_delay);
+    };
+    let age = Duration::from_secs(here.now_unix.saturating_sub(made_unix).try_into().unwrap_or_default());
+    age.checked_sub(settings.backups.every)
+}
+
+fn overdue_after_settings_change(inputs: &Inputs<'_>) -> Option<Duration> {
+    let (revision, changed_at) = inputs.here.last_change?;
+    let mut saved_revisions = inputs.holders.iter().filter_map(|holder| holder.backups.settings);
+    if saved_revisions.any(|saved| saved >= revision) {
+        return None;
+    }
+    inputs.seen.age(changed_at).checked_sub(CHANGE_BACKUP_DELAY)
+}
+
+fn overdue_after_restore(inputs: &Inputs<'_>) -> Option<Duration> {
+    if lacks_backup_since_restore(inputs) { time_past_first_delay(inputs) } else { None }
+}
+
+/// How long this server has served beyond the delay before its first backup. `None` during that delay.
+fn time_past_first_delay(inputs: &Inputs<'_>) -> Option<Duration> {
+    let Inputs { seen, settings, .. } = inputs;
     // The first backup is urgent with a store, to prove that it works, and in a restored cluster, which has data.
     let is_urgent = settings.backups.store.is_some() || seen.record.lone_restore.is_some();
     let first_delay = if is_urgent { Duration::ZERO } else { FIRST_BACKUP_DELAY };
-    let since_first_due = seen.age(seen.own.serving_since).checked_sub(first_delay);
-    let scheduled = match newest(holders, here.now_unix).and_then(made_at) {
-        None => since_first_due,
-        Some(_) if since_first_due.is_none() => None,
-        Some(made) => {
-            let age = Duration::from_secs(here.now_unix.saturating_sub(made).try_into().unwrap_or_default());
-            age.checked_sub(settings.backups.every)
-        }
-    };
-
-    let backed_up_revision = holders.iter().filter_map(|holder| holder.backups.settings).max();
-    let unsaved = here.last_change.filter(|(revision, _)| Some(*revision) > backed_up_revision);
-    let after_change = unsaved.and_then(|(_, since)| seen.age(since).checked_sub(CHANGE_BACKUP_DELAY));
-    let after_restore = if lacks_backup_since_restore(inputs) { since_first_due } else { None };
-    scheduled.max(after_change).max(after_restore)
+    seen.age(seen.own.serving_since).checked_sub(first_delay)
 }
 
 /// Whether the cluster was restored from a backup, and has made none since. Recoveries, which include restores, are
 /// numbered, and each backup records the number of the last recovery before it.
 fn lacks_backup_since_restore(inputs: &Inputs<'_>) -> bool {
-    let restore = inputs.seen.record.recovery.as_ref().filter(|recovery| recovery.restores.is_some());
-    let saved_recovery =
-        inputs.holders.iter().filter_map(|holder| Some(holder.backups.data.as_ref()?.version.recovery)).max();
+    let Some(recovery) = &inputs.seen.record.recovery else { return false };
+    let backups = inputs.holders.iter().filter_map(|holder| holder.backups.data.as_ref());
+    let last_saved_recovery = backups.map(|backup| backup.version.recovery).max();
 
-    restore.zip(saved_recovery).is_some_and(|(restore, saved_recovery)| saved_recovery < restore.number)
+    recovery.restores.is_some() && last_saved_recovery.is_some_and(|saved| saved < recovery.number)
 }
 
 /// Whether this machine makes a backup that is overdue. The servers take turns: if one makes none, the next does.
@@ -237,8 +261,11 @@ fn find_backup_to_copy<'a>(
         holders.iter().partition(|holder| holder.backups.newest == newest);
     let missing = (copies + 1).saturating_sub(with_copy.len());
     let zones: BTreeSet<&str> = with_copy.iter().map(|holder| holder.zone).collect();
+    // `false` sorts first.
     others.sort_by_key(|holder| (zones.contains(holder.zone), holder.is_server, holder.id));
-    others.iter().take(missing).any(|holder| holder.id == me).then_some(newest)
+
+    let is_chosen = others.iter().take(missing).any(|holder| holder.id == me);
+    is_chosen.then_some(newest)
 }
 
 #[cfg(test)]

@@ -129,14 +129,17 @@ impl EtcdSpace {
         self.usage = usage;
         self.alarms = alarms;
 
-        if let Some(usage) = usage {
-            self.least_use_since_compaction =
-                self.least_use_since_compaction.map(|least| least.min(usage.in_use));
+        if let Some(usage) = usage
+            && let Some(least) = self.least_use_since_compaction
+        {
+            self.least_use_since_compaction = Some(least.min(usage.in_use));
         }
 
-        let is_waiting =
-            self.is_idle() && usage.is_some_and(|usage| self.needs_urgent_defragmentation(now, usage));
-        self.waiting_since = if is_waiting { self.waiting_since.or(Some(now)) } else { None };
+        if self.is_idle() && usage.is_some_and(|usage| self.needs_urgent_defragmentation(now, usage)) {
+            self.waiting_since.get_or_insert(now);
+        } else {
+            self.waiting_since = None;
+        }
     }
 
     fn is_idle(&self) -> bool {
@@ -195,15 +198,7 @@ fn next_step(seen: View<'_, EtcdSpace>) -> Option<SpaceStep> {
     let usage = usage_to_act_on(seen)?;
 
     if let Some(since) = space.waiting_since {
-        let is_announced = seen.age(since) >= ANNOUNCE_TIME;
-        let goes_first = |other: &Claim| match other.restart.defragmentation {
-            Some(Defragmentation::Waits) => other.owner < seen.node.id,
-            Some(Defragmentation::Runs | Defragmentation::Unknown) => true,
-            None => false,
-        };
-        // Without other servers, `all` is true, so a single server begins at once.
-        let may_begin = seen.other_servers().all(|other| is_announced && !goes_first(other));
-        return may_begin.then_some(SpaceStep::Defragment);
+        return is_first_to_defragment(seen, since).then_some(SpaceStep::Defragment);
     }
     if let Some(alarm) = find_alarm_to_clear(seen, usage) {
         return Some(SpaceStep::Disarm { member: alarm.member });
@@ -217,7 +212,21 @@ fn next_step(seen: View<'_, EtcdSpace>) -> Option<SpaceStep> {
     if space.least_use_since_compaction.is_none_or(|least| usage.in_use >= least + growth) {
         return Some(SpaceStep::Compact);
     }
-    space.measured_at.is_none_or(|at| seen.age(at) >= MEASURE_INTERVAL).then_some(SpaceStep::Measure)
+    let is_measurement_due = space.measured_at.is_none_or(|at| seen.age(at) >= MEASURE_INTERVAL);
+    is_measurement_due.then_some(SpaceStep::Measure)
+}
+
+/// Whether this server, which waits to defragment under the alarm, may begin. A single server begins at once.
+fn is_first_to_defragment(seen: View<'_, EtcdSpace>, waiting_since: Instant) -> bool {
+    if seen.other_servers().next().is_none() {
+        return true;
+    }
+    let goes_first = |other: &Claim| match other.restart.defragmentation {
+        Some(Defragmentation::Waits) => other.owner < seen.node.id,
+        Some(Defragmentation::Runs | Defragmentation::Unknown) => true,
+        None => false,
+    };
+    seen.age(waiting_since) >= ANNOUNCE_TIME && !seen.other_servers().any(goes_first)
 }
 
 /// An alarm that this server may clear: its own, or that of a member that is unreachable or removed. Clearing is
@@ -242,8 +251,8 @@ fn claim_defragmentation(seen: View<'_, EtcdSpace>) -> Option<Defragmentation> {
     (is_enabled(seen) && space.waiting_since.is_some()).then_some(Defragmentation::Waits)
 }
 
-/// Asks for a turn if the file is fragmented. The turn normally restarts k3s, which moves the clients away first
-/// and defragments at its start. With fewer than three voters the API would be down during that start, so the
+/// Asks for a turn if the file is fragmented. The turn normally restarts k3s: the clients move to other servers, and
+/// k3s defragments etcd as it starts. With fewer than three voters the API would be down during that start, so the
 /// running member is defragmented instead.
 fn find_due_defragmentation(seen: View<'_, EtcdSpace>) -> Option<Due<SpaceStep>> {
     let space = seen.own;

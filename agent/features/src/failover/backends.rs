@@ -75,38 +75,41 @@ pub struct Marks {
 impl Backends {
     pub fn choose_marks(&self, machine: &MachineSeen) -> Marks {
         let covered_services = self.list_covered_services();
-        let mut spared_pod_uids = BTreeSet::new();
-        let mut candidates = Vec::new();
-        for slice in &self.slices {
-            for endpoint in slice.endpoints.iter().filter(|endpoint| endpoint.is_on(machine)) {
-                if covered_services.contains(slice.service.as_str()) {
-                    candidates.push((slice, endpoint));
-                } else {
-                    // This Service has no endpoint elsewhere. Spare the pod, as readiness applies to all its Services.
-                    spared_pod_uids.extend(&endpoint.pod_uid);
-                }
-            }
-        }
+        let spared_pod_uids = self.list_spared_pod_uids(machine, &covered_services);
 
         let mut marks = Marks::default();
-        for (slice, endpoint) in candidates {
-            if slice.kind != ServiceKind::Api {
+        for slice in self.slices.iter().filter(|slice| covered_services.contains(slice.service.as_str())) {
+            for endpoint in slice.endpoints.iter().filter(|endpoint| endpoint.is_on(machine)) {
+                // An endpoint of the API is a server, and has no pod.
+                if slice.kind == ServiceKind::Api {
+                    marks.endpoints.insert((slice.name.clone(), endpoint.index));
+                    continue;
+                }
                 let pod = self.pods.iter().find(|pod| Some(&pod.uid) == endpoint.pod_uid.as_ref());
                 let Some(pod) = pod else { continue };
                 // Skip pods with a PVC: a database operator may react with a failover that cannot be undone.
                 if pod.has_volume_claim || spared_pod_uids.contains(&pod.uid) {
                     continue;
                 }
+                marks.endpoints.insert((slice.name.clone(), endpoint.index));
                 if pod.is_ready {
                     marks.pods.insert(pod.name.clone());
                 }
             }
-            marks.endpoints.insert((slice.name.clone(), endpoint.index));
         }
         marks
     }
 
-    /// The Services that could answer every request without the unreachable machines.
+    /// The machine's pods that back a Service which cannot do without them. They must stay ready, because a pod's
+    /// readiness applies to all its Services.
+    fn list_spared_pod_uids(&self, machine: &MachineSeen, covered: &BTreeSet<&str>) -> BTreeSet<String> {
+        let uncovered = self.slices.iter().filter(|slice| !covered.contains(slice.service.as_str()));
+        let endpoints =
+            uncovered.flat_map(|slice| &slice.endpoints).filter(|endpoint| endpoint.is_on(machine));
+        endpoints.filter_map(|endpoint| endpoint.pod_uid.clone()).collect()
+    }
+
+    /// The "covered" Services: those that could answer every request without the unreachable machines.
     fn list_covered_services(&self) -> BTreeSet<&str> {
         let is_elsewhere =
             |endpoint: &EndpointSeen| !self.machines.iter().any(|machine| endpoint.is_on(machine));

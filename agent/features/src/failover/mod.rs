@@ -78,18 +78,22 @@ impl Feature for Failover {
     fn recall(&mut self, earlier: &Self, seen: View<'_>) {
         self.renewals.clone_from(&earlier.renewals);
         for machine in self.backends.iter().flat_map(|backends| &backends.machines) {
-            let first = Renewal { version: machine.lease_version.clone(), changed_at: None };
-            let last = self.renewals.entry(machine.address).or_insert(first);
-            if last.version != machine.lease_version {
-                *last = Renewal { version: machine.lease_version.clone(), changed_at: Some(seen.now) };
-            }
+            let version = machine.lease_version.clone();
+            let changed_at = match self.renewals.get(&machine.address) {
+                // A first reading does not show when the Lease was renewed.
+                None => None,
+                Some(last) if last.version == version => last.changed_at,
+                Some(_) => Some(seen.now),
+            };
+            self.renewals.insert(machine.address, Renewal { version, changed_at });
         }
         self.renewals.retain(|address, _| self.unreachable.contains(address));
     }
 
     /// Plans in every phase, because no machine is Ready while etcd elects a leader.
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<FailoverStep> {
-        if seen.own.is_creator == Some(false) && is_creating_cluster(seen) {
+        let lacks_creation_note = seen.own.is_creator == Some(false);
+        if lacks_creation_note && is_creating_cluster(seen) {
             return Work::of([FailoverStep::NoteCreation]);
         }
         if seen.core.is_paused() || !seen.record.is_member() {
@@ -136,10 +140,12 @@ pub fn is_on(seen: View<'_, Failover>) -> Option<bool> {
     if !seen.record.is_member_server() {
         // An agent follows its servers, whose claims have `failover` while it is on. It never concludes "off", because
         // the claim of a server that has just started lacks that field, too.
-        return seen.other_servers().any(|server| server.failover.is_some()).then_some(true);
+        let is_on_for_a_server = seen.other_servers().any(|server| server.failover.is_some());
+        return if is_on_for_a_server { Some(true) } else { None };
     }
     match seen.own.origin? {
         Origin::Annotated => Some(true),
+        // The creator knows that it will add the annotation. The other servers wait for it.
         Origin::Young => seen.own.is_creator,
         Origin::Older => Some(false),
     }
@@ -168,7 +174,9 @@ pub fn list_targets(seen: View<'_, Failover>) -> Targets {
             continue;
         }
         targets.all.insert(claim.address);
-        targets.has_polling_peers |= peer.is_polling;
+        if peer.is_polling {
+            targets.has_polling_peers = true;
+        }
         if is_server && is_suspect(seen, peer) {
             targets.suspects.insert(claim.address, claim.name.clone());
         }
@@ -220,8 +228,8 @@ fn find_witness(seen: View<'_, Failover>, address: IpAddr) -> Option<&Claim> {
 fn plan_disconnect(seen: View<'_, Failover>) -> Option<FailoverStep> {
     let unreachable = &seen.own.unreachable;
     let server = *seen.own.stalled_servers.intersection(unreachable).next()?;
-    let has_another = seen.other_servers().any(|other| !unreachable.contains(&other.address));
-    has_another.then_some(FailoverStep::Disconnect { server })
+    let has_another_server = seen.other_servers().any(|other| !unreachable.contains(&other.address));
+    has_another_server.then_some(FailoverStep::Disconnect { server })
 }
 
 #[cfg(test)]

@@ -26,8 +26,8 @@ use muster_core::types::{Known, Phase, PlannedOperation, QueueEntry, QueueState,
 
 pub use step::FetchImages;
 
-/// How long agents wait for the first agent to try a release. That agent may never be able to.
-const FIRST_AGENT_TIMEOUT: Duration = Duration::from_secs(180);
+/// How long agents wait for the canary, the first agent to try a release. That agent may never be able to.
+const CANARY_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct K3sUpgrade {
@@ -58,13 +58,13 @@ impl Feature for K3sUpgrade {
 
     /// A server saves the newest upgrade request in its ledger.
     fn plan_while_serving(seen: View<'_, Self>, role: Role) -> Work<FetchImages> {
-        match &seen.record.certificate {
-            Some(certificate) if role == Role::Server => Work {
-                ledger_change: find_newer_request(seen, certificate).map(Saved::Upgrade),
-                ..Work::default()
-            },
-            _ => Work::default(),
+        let mut work = Work::default();
+        if role == Role::Server
+            && let Some(certificate) = &seen.record.certificate
+        {
+            work.ledger_change = find_newer_request(seen, certificate).map(Saved::Upgrade);
         }
+        work
     }
 
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
@@ -118,17 +118,19 @@ impl Feature for K3sUpgrade {
 /// An upgrade request that is newer than the saved one, made here or on another server. Anyone with the token can
 /// claim to be a server, so only etcd voters are believed.
 fn find_newer_request(seen: View<'_, K3sUpgrade>, certificate: &Certificate) -> Option<Upgrade> {
-    let cluster = &certificate.cluster_id;
     let voting_servers = seen.other_servers().filter(|claim| seen.core.is_voter(&claim.owner) == Some(true));
-    let requests = voting_servers.filter_map(|claim| claim.restart.wanted.as_ref()).chain(&seen.own.request);
-    let restored = recall_lost_request(seen, certificate);
-    let newest = requests.chain(&restored).filter(|wanted| wanted.cluster == *cluster).max()?;
-    (Some(newest) > seen.record.wanted_upgrade()).then(|| newest.clone())
+    let of_other_servers = voting_servers.filter_map(|claim| claim.restart.wanted.as_ref());
+    let recreated = recreate_lost_request(seen, certificate);
+    let requests = of_other_servers.chain(&seen.own.request).chain(&recreated);
+
+    let newest = requests.filter(|request| request.cluster == certificate.cluster_id).max()?;
+    let is_newer = seen.record.wanted_upgrade().is_none_or(|saved| newest > saved);
+    is_newer.then(|| newest.clone())
 }
 
 /// After a restore, recreates the upgrade request that was lost with the servers. It tells machines from the old
 /// image that their `k3s.version` and image archive are out of date. Its number is 0, so any real request wins.
-fn recall_lost_request(seen: View<'_, K3sUpgrade>, certificate: &Certificate) -> Option<Upgrade> {
+fn recreate_lost_request(seen: View<'_, K3sUpgrade>, certificate: &Certificate) -> Option<Upgrade> {
     let release = seen.own.restored_release.as_ref()?;
     let is_running = seen.restart.release.running.as_ref() == Some(release);
     is_running.then(|| Upgrade::new(0, release, certificate.cluster_id.clone()))
@@ -143,34 +145,51 @@ pub fn etcd_claim(seen: View<'_, K3sUpgrade>) -> Option<u32> {
 /// Asks for a restart if a release is staged. `hold` says why the restart must still wait.
 fn find_due_restart(seen: View<'_, K3sUpgrade>, role: Role) -> Option<Due<FetchImages>> {
     let release = &seen.restart.release;
-    let (running, next) = release.running.as_ref().zip(release.staged.as_ref())?;
-    // Without a request, an operator may be upgrading by hand, and restart a server at the same time as Muster.
-    let is_requested = seen.record.wanted_upgrade().is_some_and(|wanted| wanted.release == *next);
-    let wait_for_operator = || if is_requested { None } else { wait_for_operator(seen.shared()) };
+    let running = release.running.as_ref()?;
+    let next = release.staged.as_ref()?;
+
+    let hold = predict_failure(seen, role, next).or_else(|| match role {
+        Role::Server => find_server_wait(seen, next),
+        _ => find_agent_wait(seen),
+    });
     Some(Due {
         operation: Operation::UpgradeK3s,
         rule: Rule::K3sUpgrade,
         detail: format!("k3s {next} is downloaded, and {running} is still running"),
         fix: "k3s is restarted with it; pods keep running",
-        hold: predict_failure(seen, role, next).or_else(|| match role {
-            Role::Server => find_missing_agreement(seen, next)
-                .or_else(wait_for_operator)
-                .or_else(|| wait_after_restart(seen.shared())),
-            _ => wait_after_restart(seen.shared()).or_else(|| find_wait_for_agents(seen)),
-        }),
+        hold,
         required_servers: RequiredServers::All,
         act: None,
     })
 }
 
-/// Why this agent must wait. One agent tries a release alone, so that a failure reaches the others before they
-/// restart. The servers name that first agent in their claims. The others then follow in their time slots.
-fn find_wait_for_agents(seen: View<'_, K3sUpgrade>) -> Option<Cow<'static, str>> {
+/// Why this server must wait.
+fn find_server_wait(seen: View<'_, K3sUpgrade>, next: &str) -> Option<Cow<'static, str>> {
+    if let Some(wait) = find_missing_agreement(seen, next) {
+        return Some(wait);
+    }
+    // Without a request, an operator may be upgrading by hand, and restart a server at the same time as Muster.
+    let is_requested = seen.record.wanted_upgrade().is_some_and(|wanted| wanted.release == next);
+    if !is_requested && let Some(wait) = wait_for_operator(seen.shared()) {
+        return Some(wait);
+    }
+    wait_after_restart(seen.shared())
+}
+
+/// Why this agent must wait. One agent, the canary, tries a release alone, so that a failure reaches the others
+/// before they restart. The servers name the canary in their claims. The others then follow in their time slots.
+fn find_agent_wait(seen: View<'_, K3sUpgrade>) -> Option<Cow<'static, str>> {
+    if let Some(wait) = wait_after_restart(seen.shared()) {
+        return Some(wait);
+    }
+
     let named_by_servers = seen.other_servers().filter_map(|claim| claim.restart.agents_wait.as_ref());
-    let has_waited = seen.restart.files_changed_at.is_none_or(|since| seen.age(since) >= FIRST_AGENT_TIMEOUT);
-    match named_by_servers.filter(|agent| agent.first).map(|agent| &agent.name).min() {
-        Some(first) if *first == seen.node.name => None,
-        Some(first) if !has_waited => Some(format!("waits until {first} has tried it").into()),
+    let canary = named_by_servers.filter(|agent| agent.first).map(|agent| &agent.name).min();
+    // The wait began when the release was staged here, which changed k3s's files.
+    let has_timed_out = seen.restart.files_changed_at.is_none_or(|since| seen.age(since) >= CANARY_TIMEOUT);
+    match canary {
+        Some(canary) if *canary == seen.node.name => None,
+        Some(canary) if !has_timed_out => Some(format!("waits until {canary} has tried it").into()),
         _ => wait_for_agent_slot(seen.shared(), Role::Agent),
     }
 }
@@ -180,19 +199,25 @@ fn predict_failure(seen: View<'_, K3sUpgrade>, role: Role, next: &str) -> Option
     if let Some(unfit) = &seen.own.unfit_reason {
         return Some(unfit.clone().into());
     }
-    // A server needs the images on every machine, because it applies the release's manifests, whose pods go anywhere.
-    let mut images_by_machine = vec![(&seen.node.name, &seen.own.images_release)];
-    if role == Role::Server {
-        images_by_machine.extend(seen.live_members().map(|claim| (&claim.name, &claim.restart.images)));
-    }
-    let are_too_old = |images: &String| Release::parse(images) < Release::parse(next);
-    if let Some((name, _)) =
-        images_by_machine.iter().find(|(_, images)| images.as_ref().is_some_and(are_too_old))
-    {
+    if let Some(name) = find_machine_with_old_images(seen, role, next) {
         return Some(format!("waits until {name} has the images of {next}: see muster why there").into());
     }
     let stopped_workload = seen.restart.health.stopped_workload.as_ref()?;
     Some(format!("waits for {stopped_workload}, which has stopped running, for 10 minutes at most").into())
+}
+
+/// The name of a machine whose image archive is older than `next`. An agent needs the images only here. A server
+/// needs them on every machine, because it applies the release's manifests, whose pods may run anywhere.
+fn find_machine_with_old_images<'a>(seen: View<'a, K3sUpgrade>, role: Role, next: &str) -> Option<&'a str> {
+    let is_too_old = |release: &str| Release::parse(release) < Release::parse(next);
+    if seen.own.images_release.as_deref().is_some_and(is_too_old) {
+        return Some(&seen.node.name);
+    }
+    if role != Role::Server {
+        return None;
+    }
+    let peer = seen.live_members().find(|claim| claim.restart.images.as_deref().is_some_and(is_too_old))?;
+    Some(&peer.name)
 }
 
 /// Why the servers may not begin yet: the API would go down without the operator's consent, or a server has not

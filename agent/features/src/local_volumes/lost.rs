@@ -68,9 +68,10 @@ fn report_reused_name(claim: &LocalClaim) -> Why {
     if claim.creates_directory {
         detail.push_str(". It is a hostPath volume, so its pod may have started on an empty directory");
     }
-    let otherwise = match claim.is_expendable {
-        true => format!("Otherwise Muster replaces the claim once the cloud reports {former} as terminated"),
-        false => format!("To start with an empty volume instead: {}", expendable_command(name)),
+    let otherwise = if claim.is_expendable {
+        format!("Otherwise Muster replaces the claim once the cloud reports {former} as terminated")
+    } else {
+        format!("To start with an empty volume instead: {}", expendable_command(name))
     };
     Why::new(Rule::VolumeStranded, detail, format!("{}. {otherwise}", advise_restore(claim)))
 }

@@ -73,9 +73,11 @@ impl Feature for LocalVolumes {
         condition.instances_to_look_up.extend(former.filter(|former| !former.is_without_cloud()).cloned());
     }
 
-    fn object_to_end(seen: View<'_, Self>, then: &str) -> Option<Objection> {
-        let has_data = object_for_own_claims(seen, then).map(Objection::HasData);
-        has_data.or_else(|| object_for_unknown_claims(seen, then).map(Objection::MayHaveData))
+    fn object_to_end(seen: View<'_, Self>, meanwhile: &str) -> Option<Objection> {
+        if let Some(why) = object_for_own_claims(seen, meanwhile) {
+            return Some(Objection::HasData(why));
+        }
+        object_for_unknown_claims(seen, meanwhile).map(Objection::MayHaveData)
     }
 }
 
@@ -111,14 +113,19 @@ pub struct LocalClaim {
 impl LocalClaim {
     /// The volume's holder, if another instance has taken the name of its Node.
     pub fn find_former_instance(&self) -> Option<&Instance> {
-        self.holder
-            .as_ref()
-            .filter(|holder| self.instance_of_node.as_ref().is_some_and(|now| now.is_other_than(holder)))
+        let holder = self.holder.as_ref()?;
+        let current = self.instance_of_node.as_ref()?;
+        current.is_other_than(holder).then_some(holder)
     }
 
     /// Whether the machine that holds the volume has a Node.
     pub fn is_machine_in_cluster(&self) -> bool {
         self.has_node && !self.predates_node && self.find_former_instance().is_none()
+    }
+
+    /// Whether its data is still in the cluster, and must not be lost.
+    fn needs_protection(&self) -> bool {
+        self.is_machine_in_cluster() && !self.is_expendable
     }
 }
 
@@ -147,8 +154,7 @@ impl ClaimList {
     /// The claims that would be lost with each node.
     fn group_by_node(&self) -> BTreeMap<String, Vec<String>> {
         let mut by_node: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for claim in self.claims.iter().filter(|claim| claim.is_machine_in_cluster() && !claim.is_expendable)
-        {
+        for claim in self.claims.iter().filter(|claim| claim.needs_protection()) {
             by_node.entry(claim.node.clone()).or_default().push(claim.name.clone());
         }
         by_node
@@ -186,39 +192,46 @@ pub fn list_own_claims(seen: View<'_, LocalVolumes>) -> &[String] {
 
 /// Whether this machine ends, and does not know whether claims would be lost with it.
 fn are_claims_unknown(seen: View<'_, LocalVolumes>) -> bool {
-    let volumes = seen.own;
     if seen.requests.notice.is_none() || seen.discovery.group.in_warm_pool {
         return false;
     }
+    // The ledger has the last answer, for the times when the Node cannot be read.
+    let were_unknown = seen.record.are_claims_unknown;
     if !seen.record.is_member() {
-        return seen.record.are_claims_unknown;
+        return were_unknown;
     }
 
-    let is_unconfirmed = if volumes.claims_on_own_node.yes().is_some() {
-        volumes.is_unconfirmed
-    } else {
-        seen.record.are_claims_unknown
-    };
-    // A missing list matters only while the machine can wait for it: not if an operator has ordered it to go, or if the
-    // whole cluster ends. But running out of time confirms nothing, so claims that were unknown then stay unknown.
-    let has_waited_in_vain = seen.record.are_claims_unknown && seen.core.is_short_of_time();
+    let is_node_readable = seen.own.claims_on_own_node.yes().is_some();
+    let lacks_list = if is_node_readable { seen.own.is_unconfirmed } else { were_unknown };
     let is_in_cloud = seen.instances.own.is_some();
-    is_unconfirmed && is_in_cloud && (seen.core.can_wait_for_pods() || has_waited_in_vain)
+    if !lacks_list || !is_in_cloud {
+        return false;
+    }
+
+    // Running out of time confirms nothing, so claims that were unknown stay unknown.
+    if were_unknown && seen.core.is_short_of_time() {
+        return true;
+    }
+    // Otherwise a missing list matters only while the machine can wait for it. It cannot if an operator has ordered
+    // it to go, or if the whole cluster ends.
+    seen.core.can_wait_for_pods()
 }
 
 /// Saves the claims, because the machine cannot read its Node after it has left.
 fn plan_ledger_update(seen: View<'_, LocalVolumes>, situation: Situation<'_>) -> Option<Saved> {
     // An operator who takes this machine out was shown its volumes by the command, and has accepted the loss.
     let is_loss_accepted = situation.discarded_by == Some(Rule::Leaving) && !seen.core.is_unattended();
-    let claims = match seen.own.claims_on_own_node.yes() {
-        _ if is_loss_accepted => &[][..],
-        Some(claims) if seen.record.is_member() => claims,
-        _ => return None,
+    let claims = if is_loss_accepted {
+        Vec::new()
+    } else if seen.record.is_member() {
+        seen.own.claims_on_own_node.yes()?.clone()
+    } else {
+        return None;
     };
     let are_unknown = are_claims_unknown(seen);
 
     let has_changed = seen.record.local_claims != claims || seen.record.are_claims_unknown != are_unknown;
-    has_changed.then(|| Saved::LocalClaims { claims: claims.to_vec(), are_unknown })
+    has_changed.then_some(Saved::LocalClaims { claims, are_unknown })
 }
 
 /// Whether a machine is going down unasked, so that the servers must notice a changed claim within seconds.
@@ -233,39 +246,40 @@ pub fn is_urgent(seen: View<'_, LocalVolumes>) -> bool {
 fn next_step(seen: View<'_, LocalVolumes>, is_healing_on: bool) -> Option<VolumeStep> {
     let list = seen.own.list.as_ref()?;
 
-    correct_node_list(seen, list)
-        .or_else(|| replace_lost_claim(seen, list, is_healing_on))
-        .or_else(|| record_volume_holder(list))
+    plan_node_list_update(seen, list)
+        .or_else(|| plan_claim_replacement(seen, list, is_healing_on))
+        .or_else(|| plan_holder_annotation(list))
 }
 
-fn replace_lost_claim(
+fn plan_claim_replacement(
     seen: View<'_, LocalVolumes>,
     list: &ClaimList,
     is_healing_on: bool,
 ) -> Option<VolumeStep> {
-    let (claim, by) = list_stranded(seen, list).find_map(|claim| Some((claim, prove_loss(seen, claim)?)))?;
-
     let may_replace = is_healing_on && seen.core.is_healer() && seen.core.waits(Operation::Heal).is_none();
-    may_replace.then(|| VolumeStep::ReplaceClaim {
-        claim: claim.name.clone(),
-        volume: claim.volume.clone(),
-        by,
+    if !may_replace {
+        return None;
+    }
+    list_stranded(seen, list).find_map(|claim| {
+        let proof = prove_loss(seen, claim)?;
+        Some(VolumeStep::ReplaceClaim { claim: claim.name.clone(), volume: claim.volume.clone(), by: proof })
     })
 }
 
 /// Proof that an expendable claim's machine is gone, which allows replacing the claim.
 fn prove_loss(seen: View<'_, LocalVolumes>, claim: &LocalClaim) -> Option<GoneProof> {
-    if !claim.is_expendable {
+    if !claim.is_expendable || claim.is_machine_in_cluster() {
         return None;
     }
     match claim.find_former_instance() {
+        // The machine's cloud must confirm that it is terminated.
         Some(former) if !former.is_without_cloud() => GoneProof::of_instance(seen.instances, former),
-        _ => (!claim.is_machine_in_cluster()).then(GoneProof::of_deleted_node),
+        _ => Some(GoneProof::of_deleted_node()),
     }
 }
 
 /// Writes the instance on a volume that names none, or whose machine has only now been identified by its cloud.
-fn record_volume_holder(list: &ClaimList) -> Option<VolumeStep> {
+fn plan_holder_annotation(list: &ClaimList) -> Option<VolumeStep> {
     list.claims.iter().filter(|claim| !claim.predates_node).find_map(|claim| {
         let instance = claim.instance_of_node.clone()?;
         let has_gained_cloud = |holder: &Instance| holder.is_without_cloud() && !instance.is_without_cloud();
@@ -275,29 +289,36 @@ fn record_volume_holder(list: &ClaimList) -> Option<VolumeStep> {
     })
 }
 
-/// Corrects the first Node whose list of claims is not the wanted one. A Node without claims should have no list
-/// (`None`), unless its machine ends: an empty list then confirms that the machine may go.
-fn correct_node_list(seen: View<'_, LocalVolumes>, list: &ClaimList) -> Option<VolumeStep> {
-    // Start with no claims for every Node. Only a recent list may give a new confirmation.
-    let mut wanted: BTreeMap<&str, Option<Vec<String>>> =
-        list.listed_on_nodes.keys().map(|node| (&**node, is_ending(seen, node).then(Vec::new))).collect();
+/// Writes or removes the list of claims on the first Node that does not have the wanted one.
+fn plan_node_list_update(seen: View<'_, LocalVolumes>, list: &ClaimList) -> Option<VolumeStep> {
+    let actual = &list.listed_on_nodes;
+    let wanted = build_wanted_node_lists(seen, list);
+
+    let all_nodes = actual.keys().chain(wanted.keys());
+    let node = all_nodes.filter(|node| actual.get(*node) != wanted.get(*node)).min()?;
+    Some(VolumeStep::RecordClaims { node: node.clone(), claims: wanted.get(node).cloned() })
+}
+
+/// The claims that should be listed on each Node. A Node that is not in the map should have no list.
+fn build_wanted_node_lists(seen: View<'_, LocalVolumes>, list: &ClaimList) -> BTreeMap<String, Vec<String>> {
+    let mut wanted = list.group_by_node();
+    // Only an autoscaling group asks a machine whether it may go. So outside a cloud, a Node gets a list only if it
+    // has one already, or if its machine ends.
+    if seen.instances.own.is_none() {
+        wanted.retain(|node, _| list.listed_on_nodes.contains_key(node) || is_ending(seen, node));
+    }
+
+    // An empty list confirms to a machine that ends that it may go. So such a machine keeps a list that it has.
+    for node in list.listed_on_nodes.keys().filter(|node| is_ending(seen, node)) {
+        wanted.entry(node.clone()).or_default();
+    }
+    // A new confirmation needs a recent reading of the cluster's claims.
     if list.is_recent {
-        wanted.extend(list_waiting_machines(seen).map(|node| (node, Some(Vec::new()))));
+        for node in list_waiting_machines(seen) {
+            wanted.entry(node.to_owned()).or_default();
+        }
     }
-
-    // Lists matter only in a cloud, because only an autoscaling group asks a machine whether it may go.
-    let needs_list = |node: &str| {
-        seen.instances.own.is_some() || list.listed_on_nodes.contains_key(node) || is_ending(seen, node)
-    };
-    let protected_claims =
-        list.claims.iter().filter(|claim| claim.is_machine_in_cluster() && !claim.is_expendable);
-    for claim in protected_claims.filter(|claim| needs_list(&claim.node)) {
-        wanted.entry(&claim.node).or_default().get_or_insert_default().push(claim.name.clone());
-    }
-
-    let (node, claims) =
-        wanted.into_iter().find(|(node, claims)| list.listed_on_nodes.get(*node) != claims.as_ref())?;
-    Some(VolumeStep::RecordClaims { node: node.to_owned(), claims })
+    wanted
 }
 
 fn is_ending(seen: View<'_, LocalVolumes>, node: &str) -> bool {
@@ -308,13 +329,15 @@ fn is_ending(seen: View<'_, LocalVolumes>, node: &str) -> bool {
 }
 
 /// The members that wait for a list: they have a termination notice, and still have their Node.
-fn list_waiting_machines(seen: View<'_, LocalVolumes>) -> impl Iterator<Item = &str> {
+fn list_waiting_machines(seen: View<'_, LocalVolumes>) -> Vec<&str> {
     let waits = |peer: &&Claim| {
         peer.ending && peer.instance.is_some() && peer.ready.is_some() && peer.asks() != Some(Ask::Leaving)
     };
-    let own = are_claims_unknown(seen).then_some(&*seen.node.name);
-
-    seen.live_members().filter(waits).map(|peer| &*peer.name).chain(own)
+    let mut names: Vec<&str> = seen.live_members().filter(waits).map(|peer| &*peer.name).collect();
+    if are_claims_unknown(seen) {
+        names.push(&seen.node.name);
+    }
+    names
 }
 
 /// The claims whose machine is gone. A live member whose Node was deleted is not gone, because it registers again.
@@ -344,38 +367,41 @@ fn expendable_command(claim: &str) -> String {
     format!("kubectl annotate pvc -n {} {EXPENDABLE}=true", claim.replacen('/', " ", 1))
 }
 
-/// Objects to this machine's termination because it has volumes. `then` says what the machine does meanwhile.
-fn object_for_own_claims(seen: View<'_, LocalVolumes>, then: &str) -> Option<Why> {
+/// Objects to this machine's termination because it has volumes. `meanwhile` says what the machine does meanwhile.
+fn object_for_own_claims(seen: View<'_, LocalVolumes>, meanwhile: &str) -> Option<Why> {
     let claims = list_own_claims(seen);
-    let detail = format!("{} is on its own disk", describe_volumes(claims.iter().map(String::as_str))?);
+    let subject = describe_volumes(claims.iter().map(String::as_str))?;
+    let detail = format!("{subject} is on its own disk");
 
     let has_api = seen.core.serves() || seen.other_servers().any(|server| server.serves());
     let next = if seen.record.is_member() && has_api {
-        let command = expendable_command(claims.first()?);
-        format!("{then}. Copy the data, and delete the claim. If the data may be lost: {command}")
+        let first = claims.first()?;
+        let command = expendable_command(first);
+        format!("{meanwhile}. Copy the data, and delete the claim. If the data may be lost: {command}")
     } else {
-        format!("{then}. Copy the data from this disk. Then terminate the machine in your cloud")
+        format!("{meanwhile}. Copy the data from this disk. Then terminate the machine in your cloud")
     };
     Some(Why::new(Rule::LeaveRefused, detail, next))
 }
 
-/// Why this machine waits for the list of its claims. `then` is what it does meanwhile.
-fn object_for_unknown_claims(seen: View<'_, LocalVolumes>, then: &str) -> Option<Why> {
+/// Why this machine waits for the list of its claims. `meanwhile` is what it does meanwhile.
+fn object_for_unknown_claims(seen: View<'_, LocalVolumes>, meanwhile: &str) -> Option<Why> {
     if !are_claims_unknown(seen) {
         return None;
     }
 
     let detail = "no server has confirmed that its disk holds no volume";
     if !seen.record.is_member() {
-        let next = format!("{then}. Look for volumes on this disk. Then terminate the machine in your cloud");
+        let next =
+            format!("{meanwhile}. Look for volumes on this disk. Then terminate the machine in your cloud");
         return Some(Why::new(Rule::LeaveRefused, detail, next));
     }
     if seen.core.departing_for() < CONFIRMATION_TIMEOUT {
-        return Some(Why::new(Rule::LeavingWaits, detail, format!("{detail}, so {then}")));
+        return Some(Why::new(Rule::LeavingWaits, detail, format!("{detail}, so {meanwhile}")));
     }
 
     let next = format!(
-        "{then}. The servers need an answer to kubectl get pv. To let it go: muster remove {} --ignore-budgets",
+        "{meanwhile}. The servers need an answer to kubectl get pv. To let it go: muster remove {} --ignore-budgets",
         seen.node.name
     );
     Some(Why::new(Rule::LeaveRefused, detail, next))
@@ -386,10 +412,13 @@ fn explain_withheld_consent(seen: View<'_, LocalVolumes>, reasons: &[Why]) -> Op
     if seen.requests.notice.is_none() || !seen.core.is_unattended() {
         return None;
     }
-    let then = "it does not tell its group that it may go";
-    // While the machine is a member, the reason for its delayed departure already covers the missing list.
-    let why = object_for_own_claims(seen, then)
-        .or_else(|| if seen.record.is_member() { None } else { object_for_unknown_claims(seen, then) })?;
+    let meanwhile = "it does not tell its group that it may go";
+    let why = match object_for_own_claims(seen, meanwhile) {
+        Some(why) => why,
+        // While the machine is a member, the reason for its delayed departure already covers the missing list.
+        None if seen.record.is_member() => return None,
+        None => object_for_unknown_claims(seen, meanwhile)?,
+    };
 
     let is_reported = reasons.iter().any(|reason| reason.detail.ends_with(&*why.detail));
     (!is_reported).then_some(why)
@@ -399,26 +428,24 @@ fn explain_withheld_consent(seen: View<'_, LocalVolumes>, reasons: &[Why]) -> Op
 fn list_warnings(seen: View<'_, LocalVolumes>) -> Vec<Why> {
     let Some(list) = &seen.own.list else { return Vec::new() };
 
+    let mut warnings = Vec::new();
     let is_in_group = seen.discovery.group.has_lifecycle || seen.discovery.group_max.is_some();
-    let at_risk: Vec<&LocalClaim> = list
-        .claims
-        .iter()
-        .filter(|claim| is_in_group && claim.is_machine_in_cluster() && !claim.is_expendable)
-        .collect();
-
-    let mut risk = warn_of_risk(&at_risk);
-    if risk.is_none() && is_in_group {
-        risk = warn_of_replicas(&list.replicated);
+    if is_in_group {
+        let at_risk: Vec<&LocalClaim> = list.claims.iter().filter(|claim| claim.needs_protection()).collect();
+        warnings.extend(warn_of_risk(&at_risk).or_else(|| warn_of_replicas(&list.replicated)));
     }
-    risk.into_iter().chain(lost::report_lost_claims(seen, list)).collect()
+    warnings.extend(lost::report_lost_claims(seen, list));
+    warnings
 }
 
 fn warn_of_replicas(claims: &[String]) -> Option<Why> {
+    let first = claims.first()?;
     let subject = describe_volumes(claims.iter().map(String::as_str))?;
+
     let detail = format!("{subject} has all its replicas on machines that their group may delete together");
     let next = format!(
         "use a cloud's storage driver. If you have backups of the data: {}",
-        expendable_command(claims.first()?)
+        expendable_command(first)
     );
     Some(Why::new(Rule::VolumeLocal, detail, next))
 }

@@ -10,7 +10,7 @@ pub mod trial;
 use std::borrow::Cow;
 use std::time::Duration;
 
-use muster_core::decide::admission::{Operation, known_hazard};
+use muster_core::decide::admission::Operation;
 use muster_core::decide::change::turn_waits::wait_for_agent_slot;
 use muster_core::decide::shared_settings;
 use muster_core::feature::{
@@ -67,10 +67,9 @@ impl Feature for MusterUpgrade {
         if hazard != Hazard::Unhealthy {
             return Known::Absent;
         }
-        known_hazard(
-            describe_running_trial(seen)
-                .map(|next| Why::new(Rule::MusterUpgrade, "a new Muster is on trial", next)),
-        )
+        let Some(name) = find_machine_on_trial(seen) else { return Known::Absent };
+        let next = format!("waits while {name} tries a new Muster");
+        Known::Yes(Why::new(Rule::MusterUpgrade, "a new Muster is on trial", next))
     }
 
     fn hold(seen: View<'_, Self>, checkpoint: Checkpoint) -> Option<Hold<MusterStep>> {
@@ -83,7 +82,7 @@ impl Feature for MusterUpgrade {
         if !must_upgrade && seen.core.running_for() >= CATCH_UP_TIMEOUT {
             return None;
         }
-        upgrade_newcomer(seen, must_upgrade)
+        hold_newcomer_for_upgrade(seen, must_upgrade)
     }
 }
 
@@ -105,11 +104,16 @@ fn has_finished(claim: &Claim, release: &MusterRelease) -> bool {
 fn summarise_stages(seen: View<'_, MusterUpgrade>) -> Option<QueueEntry> {
     let own = seen.own.progress.as_ref();
     let servers_progress = seen.other_servers().filter_map(|claim| claim.restart.muster.as_deref());
-    let release = &servers_progress.chain(own).max()?.release;
+    let newest = &servers_progress.chain(own).max()?.release;
 
-    let mut stages = Vec::from_iter(own.filter(|own| own.release == *release).map(|own| own.stage));
-    stages.extend(seen.trusted_members().filter_map(|claim| stage_of(claim, release)));
-    let state = if describe_running_trial(seen).is_some() {
+    let mut stages: Vec<MusterStage> =
+        seen.trusted_members().filter_map(|claim| stage_of(claim, newest)).collect();
+    if let Some(own) = own
+        && own.release == *newest
+    {
+        stages.push(own.stage);
+    }
+    let state = if find_machine_on_trial(seen).is_some() {
         QueueState::Critical
     } else if stages.contains(&MusterStage::Failed) {
         QueueState::Blocked
@@ -119,9 +123,12 @@ fn summarise_stages(seen: View<'_, MusterUpgrade>) -> Option<QueueEntry> {
         QueueState::Waiting
     };
 
-    stages.retain(|stage| !matches!(stage, MusterStage::Done | MusterStage::Skipped));
-    let entry = QueueEntry { state, operation: PlannedOperation::UpgradeMuster, machines_left: stages.len() };
-    (!stages.is_empty() || state == QueueState::Critical).then_some(entry)
+    let machines_left =
+        stages.iter().filter(|stage| !matches!(stage, MusterStage::Done | MusterStage::Skipped)).count();
+    if machines_left == 0 && state != QueueState::Critical {
+        return None;
+    }
+    Some(QueueEntry { state, operation: PlannedOperation::UpgradeMuster, machines_left })
 }
 
 /// A server that has not finished this release, so that the agents must wait.
@@ -146,32 +153,43 @@ fn find_offered_release(seen: View<'_, MusterUpgrade>, role: Role) -> Option<&Mu
 fn plan_fetch(seen: View<'_, MusterUpgrade>, role: Role) -> Work<MusterStep> {
     let mut work = Work::default();
     let own = seen.own.progress.as_ref();
-    let own_release_in_stage = |stage| own.filter(|own| own.stage == stage).map(|own| &own.release);
-    let newer =
-        find_offered_release(seen, role).filter(|release| Some(*release) > own.map(|own| &own.release));
-    let wanted = newer.or(own_release_in_stage(MusterStage::Fetching));
-    let is_on_trial = own_release_in_stage(MusterStage::Trial).is_some();
+    let wanted = find_release_to_fetch(seen, role);
+
+    let is_on_trial = own.is_some_and(|own| own.stage == MusterStage::Trial);
     if !is_on_trial && let Some(release) = wanted {
         let has_fetched =
             |claim: &&Claim| stage_of(claim, release).is_some_and(|stage| stage != MusterStage::Fetching);
         let from = seen.other_servers().filter(has_fetched).map(|claim| claim.address).collect();
         work.steps.push(MusterStep::Fetch { release: Box::new(release.clone()), from });
     }
-    work.why.extend(own.and_then(report));
+
+    work.why.extend(own.and_then(report_progress));
     if role == Role::Agent && wanted.is_none() {
         work.why.extend(explain_wait_for_silent_server(seen));
     }
     work
 }
 
+/// An offered release that is newer than this machine's, or else the one whose fetch has not succeeded yet.
+fn find_release_to_fetch(seen: View<'_, MusterUpgrade>, role: Role) -> Option<&MusterRelease> {
+    let offered = find_offered_release(seen, role);
+    let Some(own) = &seen.own.progress else { return offered };
+
+    if offered.is_some_and(|offered| *offered > own.release) {
+        return offered;
+    }
+    (own.stage == MusterStage::Fetching).then_some(&own.release)
+}
+
 /// Holds back a machine that has not joined yet, until it has the Muster that all servers run. Its binary may be
 /// years older, and not know the cluster's settings. `None` lets it join without the upgrade.
-fn upgrade_newcomer(seen: View<'_, MusterUpgrade>, must_upgrade: bool) -> Option<Hold<MusterStep>> {
-    let release = find_offered_release(seen, Role::Agent)
-        .filter(|release| release.compare_to_running_version().is_ge())?;
+fn hold_newcomer_for_upgrade(seen: View<'_, MusterUpgrade>, must_upgrade: bool) -> Option<Hold<MusterStep>> {
+    // A newcomer cannot identify voters, so it follows the rules for agents, whatever role it will take.
+    let release = find_offered_release(seen, Role::Agent)?;
+    let is_downgrade = release.compare_to_running_version().is_lt();
     let is_upgrade_blocked = seen.core.waits(Operation::UpgradeMuster).is_some()
         || find_wait_for_others(seen, Role::Agent, release).is_some();
-    if is_upgrade_blocked {
+    if is_downgrade || is_upgrade_blocked {
         return None;
     }
 
@@ -184,16 +202,22 @@ fn upgrade_newcomer(seen: View<'_, MusterUpgrade>, must_upgrade: bool) -> Option
         None => fetch,
         Some(own) if own.stage == MusterStage::Trial || own.release > *release => return None,
         Some(own) if own.release < *release => fetch,
-        // The last fetch has failed. Repeat it only if the machine cannot join without it.
-        Some(own) if own.stage == MusterStage::Fetching && must_upgrade => fetch,
-        Some(own) if own.stage == MusterStage::Ready => MusterStep::Try,
-        Some(_) => return None,
+        // This machine has begun with the very same release.
+        Some(own) => match own.stage {
+            // The last fetch has failed. Repeat it only if the machine cannot join without it.
+            MusterStage::Fetching if must_upgrade => fetch,
+            MusterStage::Ready => MusterStep::Try,
+            _ => return None,
+        },
     };
 
     let detail = format!("the cluster runs Muster {}", release.version);
     let why =
         Why::new(Rule::MusterUpgrade, detail, "this machine fetches it from the servers, and then joins");
-    Some(Hold { note: own.and_then(report), ..Hold::new(Phase::Joining, why, Some(step), WAITING_TICK) })
+    Some(Hold {
+        note: own.and_then(report_progress),
+        ..Hold::new(Phase::Joining, why, Some(step), WAITING_TICK)
+    })
 }
 
 /// Explains an agent's wait for a silent server. No server reports that wait once all live ones have finished.
@@ -234,21 +258,28 @@ pub fn progress_after_fetch(
     installed: Installed,
     failure: Option<&str>,
 ) -> MusterProgress {
+    const NO_CAUSE: &str = "";
+    if release.compare_to_running_version().is_lt() {
+        return release.into_progress(MusterStage::Done, NO_CAUSE);
+    }
+
     let (stage, cause) = match installed {
-        _ if release.compare_to_running_version().is_lt() => (MusterStage::Done, ""),
-        Installed::Already => (MusterStage::Done, ""),
+        Installed::Already => (MusterStage::Done, NO_CAUSE),
         Installed::OtherArchitecture => {
             (MusterStage::Skipped, "the command named no file for this CPU architecture")
         }
         Installed::ByPackage => (MusterStage::Skipped, "a package owns the binary"),
         Installed::ReadOnly => (MusterStage::Skipped, "the binary is in a read-only image"),
         Installed::ByHand => (MusterStage::Skipped, "muster up did not install the binary"),
-        Installed::ByUp => failure.map_or((MusterStage::Ready, ""), |cause| (MusterStage::Fetching, cause)),
+        Installed::ByUp => match failure {
+            Some(cause) => (MusterStage::Fetching, cause),
+            None => (MusterStage::Ready, NO_CAUSE),
+        },
     };
     release.into_progress(stage, cause)
 }
 
-fn report(own: &MusterProgress) -> Option<Why> {
+fn report_progress(own: &MusterProgress) -> Option<Why> {
     let (rule, next) = match own.stage {
         MusterStage::Fetching => {
             (Rule::MusterUpgrade, "it comes from the servers, over the TCP port of gossip")
@@ -298,12 +329,15 @@ fn find_wait_for_others(
     text.map(Cow::Owned)
 }
 
-fn describe_running_trial(seen: View<'_, MusterUpgrade>) -> Option<Cow<'static, str>> {
-    let others = seen.other_servers().map(|claim| (&claim.name, claim.restart.muster.as_deref()));
+/// The name of this machine or another server, if it is trying a new Muster now.
+fn find_machine_on_trial(seen: View<'_, MusterUpgrade>) -> Option<&str> {
     let is_on_trial = |progress: &MusterProgress| progress.stage == MusterStage::Trial;
-    let mut all = [(&seen.node.name, seen.own.progress.as_ref())].into_iter().chain(others);
-    let (name, _) = all.find(|(_, progress)| progress.is_some_and(is_on_trial))?;
-    Some(format!("waits while {name} tries a new Muster").into())
+    if seen.own.progress.as_ref().is_some_and(is_on_trial) {
+        return Some(&seen.node.name);
+    }
+    let server =
+        seen.other_servers().find(|claim| claim.restart.muster.as_deref().is_some_and(is_on_trial))?;
+    Some(&server.name)
 }
 
 #[cfg(test)]

@@ -29,8 +29,15 @@ pub struct MusterTrial {
     had_peers: bool,
     /// Whether the installed binary had not joined yet. A join may outlast the trial, so joining is then enough.
     was_joining: bool,
-    /// Since when the new binary has served, and the timestamp of the status that first showed that.
-    serves_since: Option<(Instant, Option<i64>)>,
+    soak: Option<Soak>,
+}
+
+/// The period in which the new binary has been healthy without a break.
+#[derive(Debug, Clone, Copy)]
+struct Soak {
+    since: Instant,
+    /// The timestamp of the first healthy status.
+    first_written_unix: Option<i64>,
 }
 
 impl MusterTrial {
@@ -39,30 +46,30 @@ impl MusterTrial {
             began_at: now,
             had_peers: installed.hears_peers,
             was_joining: installed.is_joining,
-            serves_since: None,
+            soak: None,
         }
     }
 
-    /// The verdict, with the cause of a failure; `None` while the trial lasts.
+    /// Records a status, and returns the verdict, with the cause of a failure. `None` while the trial lasts.
     pub fn observe(&mut self, now: Instant, status: TrialStatus<'_>) -> Option<Result<(), String>> {
         let works = status.serves || (status.is_joining && self.was_joining);
         let has_lost_peers = self.had_peers && !status.hears_peers;
         if works && !has_lost_peers {
-            self.serves_since.get_or_insert((now, status.written_unix));
+            let soak = *self.soak.get_or_insert(Soak { since: now, first_written_unix: status.written_unix });
+            // The timestamp must have changed, because a binary that hangs leaves its last status behind.
+            if now - soak.since >= SOAK_PERIOD && status.written_unix != soak.first_written_unix {
+                return Some(Ok(()));
+            }
         } else {
-            self.serves_since = None;
+            self.soak = None;
         }
-        // The timestamp must have changed, because a binary that hangs leaves its last status behind.
-        let has_soaked = |(since, first_written_unix)| {
-            now - since >= SOAK_PERIOD && first_written_unix != status.written_unix
-        };
-        if self.serves_since.is_some_and(has_soaked) {
-            return Some(Ok(()));
+
+        if now - self.began_at < DEADLINE {
+            return None;
         }
         let limit = DEADLINE.as_secs();
         let rule = status.rule.unwrap_or("nothing");
-        (now - self.began_at >= DEADLINE)
-            .then(|| Err(format!("it did not serve with its peers within {limit} s, and reported {rule}")))
+        Some(Err(format!("it did not serve with its peers within {limit} s, and reported {rule}")))
     }
 }
 

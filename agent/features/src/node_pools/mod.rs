@@ -79,15 +79,19 @@ impl Feature for NodePools {
     }
 
     fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<UpdateNodes> {
-        let is_due = seen.manages_objects()
-            && !seen.own.outdated_nodes.is_empty()
-            && shared_settings::explain_missing_settings(seen.shared()).is_none();
-        let work = Work::of(is_due.then(|| UpdateNodes(seen.own.outdated_nodes.clone())));
-        // Report no differences until Muster has taken over a k3s that another installer has set up.
-        if seen.record.pending_adoption_step().is_some() {
-            return work;
+        let has_cluster_settings = || shared_settings::explain_missing_settings(seen.shared()).is_none();
+        let is_due = seen.manages_objects() && !seen.own.outdated_nodes.is_empty() && has_cluster_settings();
+        let mut work = Work::default();
+        if is_due {
+            work.steps.push(UpdateNodes(seen.own.outdated_nodes.clone()));
         }
-        work.with_reasons(report_difference(seen, settings)).with_reasons(report_weakened(seen))
+
+        // Report no differences until Muster has taken over a k3s that another installer has set up.
+        if seen.record.pending_adoption_step().is_none() {
+            work.why.extend(report_unknown_pool(seen, settings).or_else(|| report_difference(seen)));
+            work.why.extend(report_weakened(seen));
+        }
+        work
     }
 }
 
@@ -100,34 +104,36 @@ pub fn may_remove(seen: View<'_, NodePools>) -> bool {
     others.all(|other| !list_differing_parts(&own.digests, &other.digests, is_worker).contains(&"labels"))
 }
 
-fn report_difference(seen: View<'_, NodePools>, settings: &Settings) -> Option<Why> {
-    let name = &seen.node.name;
+fn report_unknown_pool(seen: View<'_, NodePools>, settings: &Settings) -> Option<Why> {
+    let pool = settings.pool.as_ref()?;
     // An unknown pool is reported only while serving, because a new machine learns the pools when it joins.
-    if let Some(pool) = &settings.pool
-        && settings.pools.find_named(pool).is_none()
-        && seen.core.serves()
-    {
-        let known = settings.pools.list_names().join(", ");
-        let known = if known.is_empty() { "none" } else { &known };
-        let detail =
-            format!("{name} names the pool {pool}, which does not exist. The cluster's pools: {known}");
-        let next = format!(
-            "correct `pool` on this machine. Or create the pool on a server: muster config set pools.{pool}.labels '[]'"
-        );
-        return Some(Why::new(Rule::PoolUnknown, detail, next));
+    if settings.pools.find_named(pool).is_some() || !seen.core.serves() {
+        return None;
     }
 
+    let name = &seen.node.name;
+    let known = settings.pools.list_names().join(", ");
+    let known = if known.is_empty() { "none" } else { &known };
+    let detail = format!("{name} names the pool {pool}, which does not exist. The cluster's pools: {known}");
+    let next = format!(
+        "correct `pool` on this machine. Or create the pool on a server: muster config set pools.{pool}.labels '[]'"
+    );
+    Some(Why::new(Rule::PoolUnknown, detail, next))
+}
+
+fn report_difference(seen: View<'_, NodePools>) -> Option<Why> {
     if seen.age(seen.own.differs_since) < REPORT_DELAY {
         return None;
     }
-    let detail = format!("the Node {name} {}", seen.own.differences.join(", and "));
+    let detail = format!("the Node {} {}", seen.node.name, seen.own.differences.join(", and "));
     let next = "the servers set labels and taints from their own settings, so change them there with muster config \
                 set. Give machines that need other labels a pool: see docs/node-pools.md";
     Some(Why::new(Rule::NodeNotUpdated, detail, next))
 }
 
 fn report_weakened(seen: View<'_, NodePools>) -> Option<Why> {
-    let (name, taint) = (&seen.node.name, seen.own.weakened_taints.first()?);
+    let taint = seen.own.weakened_taints.first()?;
+    let name = &seen.node.name;
     let detail =
         format!("{name} has the taint {taint} with a weaker effect, because it would evict or strand pods");
     let next =

@@ -100,22 +100,23 @@ impl PasswordsSeen {
 pub fn choose_password_for_files(seen: View<'_, Passwords>) -> Option<&str> {
     let ids = seen.own.ids.as_ref()?;
     let newest = ids.in_token.first()?;
-    let of_join_target = seen.core.find_join_server().and_then(|server| ids.of_server(server));
     let configured = ids.configured.as_ref();
-    let running = ids.running.as_ref();
-    let allowed = match seen.record.data {
+    let has_newest_entry = ids.in_etcd.as_ref().is_some_and(|all| all.contains(newest));
+
+    let wanted = match seen.record.data {
         // A server may switch to the newest password only once its own etcd has that entry.
-        Data::Member { role: Role::Server, .. } => [
-            configured,
-            running,
-            Some(newest).filter(|id| ids.in_etcd.as_ref().is_some_and(|all| all.contains(*id))),
-        ],
+        Data::Member { role: Role::Server, .. } if has_newest_entry => Some(newest),
+        Data::Member { role: Role::Server, .. } => configured,
         // A machine that restores a backup keeps its password, because the backup was prepared for it.
-        Data::Recovering { .. } | Data::Provisional { .. } => [configured, running, None],
-        // Any other machine needs the password of the server that it joins, and never goes back to an older one.
-        _ => [of_join_target.or(configured), running, None],
+        Data::Recovering { .. } | Data::Provisional { .. } => configured,
+        // Any other machine needs the password of the server that it joins.
+        _ => seen.core.find_join_server().and_then(|server| ids.of_server(server)).or(configured),
     };
-    Some(ids.in_token.iter().find(|id| allowed.contains(&Some(id))).unwrap_or(newest))
+
+    // Never go back to an older password than k3s has run with. The token lists the newest first.
+    let running = ids.running.as_ref();
+    let newer_of_both = ids.in_token.iter().find(|id| Some(*id) == wanted || Some(*id) == running);
+    Some(newer_of_both.unwrap_or(newest).as_str())
 }
 
 /// Asks for a restart if this server's files have another password than the one that k3s runs with.
@@ -124,7 +125,9 @@ fn find_due_restart(seen: View<'_, Passwords>, role: Role) -> Option<Due<Passwor
         return None;
     }
     let ids = seen.own.ids.as_ref()?;
-    (ids.configured.as_ref()? != ids.running.as_ref()?).then(|| Due {
+    let configured = ids.configured.as_ref()?;
+    let running = ids.running.as_ref()?;
+    (configured != running).then(|| Due {
         operation: Operation::Restart,
         rule: Rule::K3sPasswordsChanging,
         detail: "k3s on this server still accepts the old passwords".to_owned(),
@@ -143,29 +146,37 @@ fn plan_etcd_step(seen: View<'_, Passwords>) -> Option<Work<PasswordStep>> {
     if !seen.record.is_member_server() || !old.iter().any(|old| stored.contains(old)) {
         return None;
     }
-    let report = |detail: String, next| Why::new(Rule::K3sPasswordsChanging, detail, next);
-    let (why, step) = if !stored.contains(newest) {
-        let detail = "k3s's new passwords are not in use yet".to_owned();
-        if let Some(next) =
-            seen.core.waits(Operation::AddPasswords).or_else(|| find_wait_for_key_rotation(seen))
-        {
-            (Why::new(Rule::K3sPasswordsChanging, detail, next), None)
-        } else {
-            (report(detail, "they are being stored"), Some(PasswordStep::AddPassword))
-        }
-    } else {
+
+    let work = if stored.contains(newest) {
         let behind = list_servers_behind(seen, ids, newest)?;
-        if behind.is_empty() {
-            let detail = "every server runs with the new passwords".to_owned();
-            (report(detail, "the old ones are being deleted"), Some(PasswordStep::RemoveOldPasswords))
-        } else {
-            let names: Vec<&str> = behind.into_iter().collect();
-            let detail = format!("these servers may still accept k3s's old passwords: {}", names.join(", "));
-            let next = "they restart one at a time, while all servers are up. If one is listed for minutes, run muster why there";
-            (report(detail, next), None)
-        }
+        plan_removal(behind)
+    } else {
+        plan_addition(seen)
     };
-    Some(Work { is_urgent: true, ..Work::of(step) }.with_reasons([why]))
+    Some(Work { is_urgent: true, ..work })
+}
+
+fn plan_addition(seen: View<'_, Passwords>) -> Work<PasswordStep> {
+    let detail = "k3s's new passwords are not in use yet";
+    let wait = seen.core.waits(Operation::AddPasswords).or_else(|| find_wait_for_key_rotation(seen));
+    if let Some(wait) = wait {
+        return Work::default().with_reasons([Why::new(Rule::K3sPasswordsChanging, detail, wait)]);
+    }
+    let why = Why::new(Rule::K3sPasswordsChanging, detail, "they are being stored");
+    Work::of([PasswordStep::AddPassword]).with_reasons([why])
+}
+
+/// Removes the old entries, unless some servers are `behind` and may still need them.
+fn plan_removal(behind: BTreeSet<&str>) -> Work<PasswordStep> {
+    if behind.is_empty() {
+        let detail = "every server runs with the new passwords";
+        let why = Why::new(Rule::K3sPasswordsChanging, detail, "the old ones are being deleted");
+        return Work::of([PasswordStep::RemoveOldPasswords]).with_reasons([why]);
+    }
+    let names: Vec<&str> = behind.into_iter().collect();
+    let detail = format!("these servers may still accept k3s's old passwords: {}", names.join(", "));
+    let next = "they restart one at a time, while all servers are up. If one is listed for minutes, run muster why there";
+    Work::default().with_reasons([Why::new(Rule::K3sPasswordsChanging, detail, next)])
 }
 
 /// The etcd members and joining servers that may not run with the newest password. `None` without a member list.
@@ -174,15 +185,19 @@ fn list_servers_behind<'a>(
     ids: &PasswordsSeen,
     newest: &String,
 ) -> Option<BTreeSet<&'a str>> {
-    let servers = || seen.live_members().filter(|claim| claim.role == Role::Server);
-    let runs_newest = |name: &str| match name == seen.node.name {
-        true => ids.running.as_ref() == Some(newest),
-        false => servers().any(|claim| claim.name == name && claim.token.password.as_ref() == Some(newest)),
+    let members = seen.k3s.members.yes()?;
+    let live_servers = || seen.live_members().filter(|claim| claim.role == Role::Server);
+    let runs_newest = |name: &str| {
+        if name == seen.node.name {
+            return ids.running.as_ref() == Some(newest);
+        }
+        live_servers().any(|claim| claim.name == name && claim.token.password.as_ref() == Some(newest))
     };
-    let members = seen.k3s.members.yes()?.iter().map(|member| member.node.as_str());
-    Some(
-        members.chain(servers().map(|claim| claim.name.as_str())).filter(|name| !runs_newest(name)).collect(),
-    )
+
+    let mut names: BTreeSet<&str> = members.iter().map(|member| member.node.as_str()).collect();
+    names.extend(live_servers().map(|claim| claim.name.as_str()));
+    names.retain(|name| !runs_newest(name));
+    Some(names)
 }
 
 /// Leaves the "add" step to the server that rotates the encryption key for Secrets, if there is one. That rotation

@@ -1,8 +1,10 @@
-//! The pod test: a machine must show that it can run a pod. This file decides when a test is due, which server
-//! runs it, and what the status reports.
+//! The pod test: a machine must show that it can run a pod, because a Ready Node proves little.
 //!
-//! A Ready Node proves little, so every start of k3s opens a test. An agent may not create pods, so it asks in its
-//! claim, and a server answers. The result never changes the machine's phase, so it cannot delay healing.
+//! 1. After every start of k3s, the machine publishes a *request* in its claim (its record in gossip).
+//! 2. A server, the *tester*, starts a test pod on that machine and writes an *answer*. Agents may not create pods.
+//! 3. The machine combines the answer with its own probes of the pod network, and reports the result.
+//!
+//! The result never changes the machine's phase, so it cannot delay healing.
 
 pub mod network;
 mod step;
@@ -30,17 +32,19 @@ const KUBELET_PORT: u16 = 10250;
 
 #[derive(Debug, Clone, Default)]
 pub struct PodTests {
+    /// The inputs of this machine's own test, which the driver has read in this tick.
     pub reading: PodReading,
-    /// The tests that this server has begun.
-    pub running: BTreeSet<Assignment>,
-    /// The state of this machine's own test, computed from `reading` and `memory`.
-    pub test: PodsSeen,
-    memory: PodTest,
+    /// Follows this machine's own test from tick to tick.
+    tracker: TestTracker,
+    /// The tracker's output in this tick.
+    pub test: TestStatus,
+    /// The tests that this machine has started as a tester.
+    running_assignments: BTreeSet<Assignment>,
 }
 
 impl PodTests {
-    pub fn new(reading: PodReading, running: BTreeSet<Assignment>) -> Self {
-        Self { reading, running, ..Self::default() }
+    pub fn new(reading: PodReading, running_assignments: BTreeSet<Assignment>) -> Self {
+        Self { reading, running_assignments, ..Self::default() }
     }
 }
 
@@ -50,15 +54,17 @@ impl Feature for PodTests {
     type Step = Assignment;
 
     fn recall(&mut self, earlier: &Self, seen: View<'_>) {
-        self.memory = earlier.memory.clone();
-        self.test = self.memory.observe(seen, self.reading.clone());
+        self.tracker = earlier.tracker.clone();
+        self.test = self.tracker.update(seen, self.reading.clone());
     }
 
     fn plan(seen: View<'_, Self>, _: &Settings, situation: Situation<'_>) -> Work<Assignment> {
         if !situation.remains_server {
             return Work::default();
         }
-        Work::of(list_assignments(seen).into_iter().filter(|test| !seen.own.running.contains(test)))
+        let mut to_start = list_assignments(seen);
+        to_start.retain(|assignment| !seen.own.running_assignments.contains(assignment));
+        Work::of(to_start)
     }
 
     fn plan_while_serving(seen: View<'_, Self>, _: Role) -> Work<Assignment> {
@@ -66,9 +72,9 @@ impl Feature for PodTests {
     }
 
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
-        let test = &seen.own.test;
-        let network = test.network.fault.as_ref().map(|fault| fault.claim.clone());
-        Some(ClaimPart::PodTests { test: test.request.clone(), network })
+        let status = &seen.own.test;
+        let network = status.network.fault.as_ref().map(|fault| fault.claim.clone());
+        Some(ClaimPart::PodTests { test: status.request.clone(), network })
     }
 
     fn report_condition(&self, condition: &mut Condition) {
@@ -76,7 +82,7 @@ impl Feature for PodTests {
     }
 }
 
-/// The part of a server's test that has failed.
+/// The part of a test in which the tester has found a failure.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Part {
@@ -88,7 +94,8 @@ pub enum Part {
     Start,
 }
 
-/// A server's answer to a request for a test. `since`, the time at which the test was opened, identifies the request.
+/// The tester's answer. `since` repeats the time of the request, and so identifies it. `part` matters only if the
+/// result is a failure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodAnswer {
     pub since: i64,
@@ -102,7 +109,7 @@ pub struct PodAnswer {
 pub struct Runtime {
     /// Changes with every start of k3s.
     pub start_id: i64,
-    /// The one image that every machine with pods has.
+    /// The test pod's image, because every machine that runs pods has it.
     pub pause_image: String,
 }
 
@@ -111,7 +118,7 @@ pub struct PodReading {
     /// `None` if the test is off, or k3s runs no containerd of its own.
     pub runtime: Option<Runtime>,
     pub answer: Option<PodAnswer>,
-    /// A taint or a stuck pod that casts doubt on this machine. Each new one opens another test.
+    /// The name of a taint or a stuck pod that casts doubt on this machine. Each new one causes another request.
     pub suspicion: Option<String>,
     pub log: LogClues,
     /// `None` with a network plug-in other than k3s's, whose policies Muster cannot read.
@@ -129,101 +136,136 @@ pub struct LogClues {
     pub is_proxied: bool,
 }
 
+/// Where this machine's own test stands.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PodsSeen {
+pub struct TestStatus {
+    /// The tester's result, combined with that of the network probes.
     pub result: PodResult,
-    /// The request for a test. It stays open until the test passes or is skipped.
+    /// The open request. It stays open until the tester answers that the test has passed or is skipped.
     pub request: Option<PodTestClaim>,
-    /// `None` unless a server's test fails.
+    /// Set only if the tester has answered with a failure.
     pub failed_part: Option<Part>,
     pub log: LogClues,
     pub network: NetworkSeen,
 }
 
-/// The state of the pod test since k3s last started.
+/// What this machine remembers of its own test since k3s last started.
 #[derive(Debug, Clone, Default)]
-struct PodTest {
-    /// The `Runtime::start_id` to which this state belongs.
-    start: Option<i64>,
-    result: PodResult,
-    open_since_unix: Option<i64>,
-    opened_at: Instant,
+struct TestTracker {
+    k3s_start_id: Option<i64>,
+    request: Option<OpenRequest>,
     last_suspicion: Option<String>,
-    part: Part,
+    tester_result: PodResult,
+    /// Matters only while `tester_result` is a failure.
+    failed_part: Part,
     network: NetworkTest,
 }
 
-impl PodTest {
-    fn observe(&mut self, seen: View<'_>, reading: PodReading) -> PodsSeen {
+#[derive(Debug, Clone, Copy)]
+struct OpenRequest {
+    /// The wall-clock time of the request, which identifies it in the claim and in the answer.
+    since_unix: i64,
+    /// The same moment on the monotonic clock, for the timeout.
+    opened_at: Instant,
+}
+
+impl TestTracker {
+    /// Advances the test by one tick, and returns its new status.
+    fn update(&mut self, seen: View<'_>, reading: PodReading) -> TestStatus {
         let (Some(runtime), Data::Member { role, .. }) = (reading.runtime, &seen.record.data) else {
             *self = Self::default();
-            return PodsSeen::default();
+            return TestStatus::default();
         };
-        if seen.record.pending_adoption_step().is_some() || (*role == Role::Agent && has_no_tester(seen)) {
-            return PodsSeen::default();
-        }
-        if self.start != Some(runtime.start_id) {
-            *self = Self { start: Some(runtime.start_id), result: PodResult::Pending, ..Self::default() };
+        if !has_tester(seen, *role) {
+            return TestStatus::default();
         }
 
-        if seen.core.is_ready(*role) {
-            let has_new_suspicion = reading.suspicion.is_some() && reading.suspicion != self.last_suspicion;
-            self.last_suspicion = reading.suspicion;
-            let needs_test = self.result == PodResult::Pending || has_new_suspicion;
-            if needs_test && self.open_since_unix.is_none() {
-                self.open_since_unix = Some(reading.now_unix);
-                self.opened_at = seen.now;
-            }
+        let is_new_k3s_start = self.k3s_start_id != Some(runtime.start_id);
+        if is_new_k3s_start {
+            *self = Self::default();
+            self.k3s_start_id = Some(runtime.start_id);
+            self.tester_result = PodResult::Pending;
         }
-        self.take_answer(seen, reading.answer);
 
-        let failure = match &self.result {
-            PodResult::Failed(cause) => Some(brief(cause)),
-            _ => None,
-        };
+        let is_ready = seen.core.is_ready(*role);
+        if is_ready {
+            self.open_request_if_due(seen, reading.suspicion, reading.now_unix);
+        }
+        self.record_answer_or_timeout(seen, reading.answer);
+
         let network = match reading.flannel_backend {
-            Some(backend) if seen.core.is_ready(*role) => {
-                self.network.observe(seen, &backend, reading.round.as_ref())
-            }
+            Some(backend) if is_ready => self.network.observe(seen, &backend, reading.round.as_ref()),
             _ => self.network.suspend(),
         };
+        self.to_status(runtime.pause_image, reading.log, network)
+    }
 
-        PodsSeen {
-            result: combine_with_network(&self.result, &network),
-            failed_part: failure.is_some().then_some(self.part),
-            request: self.open_since_unix.map(|since| PodTestClaim {
-                since,
-                image: runtime.pause_image,
-                failure,
-            }),
-            log: reading.log,
-            network,
+    /// Requests the first test since k3s started, or another test for a new suspicion.
+    fn open_request_if_due(&mut self, seen: View<'_>, suspicion: Option<String>, now_unix: i64) {
+        let has_new_suspicion = suspicion.is_some() && suspicion != self.last_suspicion;
+        self.last_suspicion = suspicion;
+
+        let is_due = self.tester_result == PodResult::Pending || has_new_suspicion;
+        if is_due && self.request.is_none() {
+            self.request = Some(OpenRequest { since_unix: now_unix, opened_at: seen.now });
         }
     }
 
-    fn take_answer(&mut self, seen: View<'_>, answer: Option<PodAnswer>) {
-        let Some(since) = self.open_since_unix else { return };
+    fn record_answer_or_timeout(&mut self, seen: View<'_>, answer: Option<PodAnswer>) {
+        let Some(request) = self.request else { return };
 
-        if let Some(answer) = answer.filter(|answer| answer.since == since) {
+        if let Some(answer) = answer
+            && answer.since == request.since_unix
+        {
+            // A failure leaves the request open, so that the tester keeps trying.
             if matches!(answer.result, PodResult::Passed | PodResult::Skipped) {
-                self.open_since_unix = None;
+                self.request = None;
             }
-            self.result = answer.result;
-            self.part = answer.part;
-        } else if self.result == PodResult::Pending && seen.age(self.opened_at) >= ANSWER_TIMEOUT {
+            self.tester_result = answer.result;
+            self.failed_part = answer.part;
+        } else if self.tester_result == PodResult::Pending && seen.age(request.opened_at) >= ANSWER_TIMEOUT {
             // An unanswered test is skipped, not failed, because a failure could roll an upgrade back.
-            self.result = PodResult::Skipped;
+            self.tester_result = PodResult::Skipped;
         }
+    }
+
+    fn to_status(&self, image: String, log: LogClues, network: NetworkSeen) -> TestStatus {
+        let (failure, failed_part) = match &self.tester_result {
+            PodResult::Failed(cause) => (Some(brief(cause)), Some(self.failed_part)),
+            _ => (None, None),
+        };
+        let request = self.request.map(|request| PodTestClaim { since: request.since_unix, image, failure });
+        let result = combine_with_network(&self.tester_result, &network);
+
+        TestStatus { result, request, failed_part, log, network }
     }
 }
 
-/// Combines the test's result with the network probes, because a pod must also reach the rest of the cluster.
-fn combine_with_network(result: &PodResult, network: &NetworkSeen) -> PodResult {
-    match (result, network.reach, &network.fault) {
-        (PodResult::Passed, Reach::Unproven, _) => PodResult::Pending,
-        (PodResult::Passed, Reach::CutOff, Some(fault)) => PodResult::Failed(fault.claim.failure.clone()),
-        _ => result.clone(),
+/// A test passes only if the pod starts, and the probes show that pods here reach the rest of the cluster.
+fn combine_with_network(tester_result: &PodResult, network: &NetworkSeen) -> PodResult {
+    if *tester_result != PodResult::Passed {
+        return tester_result.clone();
     }
+    match (network.reach, &network.fault) {
+        (Reach::Unproven, _) => PodResult::Pending,
+        (Reach::CutOff, Some(fault)) => PodResult::Failed(fault.claim.failure.clone()),
+        _ => PodResult::Passed,
+    }
+}
+
+/// Whether this machine can expect an answer to a request.
+fn has_tester(seen: View<'_>, role: Role) -> bool {
+    // Nothing is tested until Muster has taken over a k3s that another tool installed.
+    if seen.record.pending_adoption_step().is_some() {
+        return false;
+    }
+    // A server tests itself.
+    if role != Role::Agent {
+        return true;
+    }
+    // An agent gives up only if it sees servers, and none of them can test.
+    let sees_no_server = seen.other_servers().next().is_none();
+    sees_no_server || seen.other_servers().any(can_test)
 }
 
 /// Whether a server runs pod tests. It does not while Muster only watches a k3s that another tool installed.
@@ -231,42 +273,42 @@ fn can_test(server: &Claim) -> bool {
     !server.adoption.as_ref().is_some_and(|adoption| adoption.watched)
 }
 
-/// Whether there are live servers, and none of them runs pod tests.
-fn has_no_tester(seen: View<'_>) -> bool {
-    seen.other_servers().next().is_some() && !seen.other_servers().any(can_test)
-}
-
 /// The tests that this server must run. Each server tests itself, and the first by name also tests the agents.
 pub fn list_assignments(seen: View<'_, PodTests>) -> Vec<Assignment> {
-    if !seen.record.is_member_server()
-        || seen.record.pending_adoption_step().is_some()
-        || !seen.core.runs(Role::Server)
-    {
+    let is_tester = seen.record.is_member_server()
+        && seen.record.pending_adoption_step().is_none()
+        && seen.core.runs(Role::Server);
+    if !is_tester {
         return Vec::new();
     }
-    let assign = |node: &str, request: &PodTestClaim| Assignment {
+    let to_assignment = |node: &str, request: &PodTestClaim| Assignment {
         node: node.to_owned(),
         since: request.since,
         image: request.image.clone(),
     };
 
-    let own = seen.own.test.request.as_ref();
-    let mut assignments = Vec::from_iter(own.map(|request| assign(&seen.node.name, request)));
+    let mut assignments = Vec::new();
+    if let Some(request) = &seen.own.test.request {
+        assignments.push(to_assignment(&seen.node.name, request));
+    }
 
-    let is_earlier_tester =
-        |server: &Claim| server.name < seen.node.name && server.serves() && can_test(server);
-    if !seen.other_servers().any(is_earlier_tester) {
+    let mut other_testers = seen.other_servers().filter(|server| server.serves() && can_test(server));
+    let is_first_by_name = other_testers.all(|tester| tester.name >= seen.node.name);
+    if is_first_by_name {
         for agent in seen.live_members().filter(|claim| claim.role == Role::Agent) {
-            assignments.extend(agent.restart.pod_test.as_ref().map(|request| assign(&agent.name, request)));
+            if let Some(request) = &agent.restart.pod_test {
+                assignments.push(to_assignment(&agent.name, request));
+            }
         }
     }
     assignments
 }
 
-/// The test of this machine, and the failures of the others.
+/// The lines for the status: first this machine's own test, then the failures of other Ready machines.
 fn report_tests(seen: View<'_, PodTests>) -> Vec<Why> {
-    let others = seen.live_members().filter(|claim| claim.ready == Some(true)).filter_map(report_other_test);
     let own = report_own_test(seen).map(|why| why.about(&seen.node.name));
+    let ready_peers = seen.live_members().filter(|claim| claim.ready == Some(true));
+    let others = ready_peers.filter_map(report_peer_failure);
 
     own.into_iter().chain(others).take(MAX_REPORTS).collect()
 }
@@ -279,52 +321,57 @@ fn describe_network_fault(node: &str, failure: &str) -> String {
     format!("on {node}, {}", brief(failure))
 }
 
-fn report_other_test(claim: &Claim) -> Option<Why> {
-    let name = &claim.name;
-    let (rule, detail) = match claim.restart.pod_test.as_ref().and_then(|test| test.failure.as_ref()) {
-        Some(cause) => (Rule::PodsDoNotStart, describe_failure(name, cause)),
-        None => {
-            (Rule::PodNetwork, describe_network_fault(name, &claim.restart.pod_network.as_ref()?.failure))
-        }
-    };
+fn report_peer_failure(peer: &Claim) -> Option<Why> {
+    let name = &peer.name;
+    let advice = format!("run muster why on {name}");
 
-    Some(Why::new(rule, detail, format!("run muster why on {name}")).about(name))
+    if let Some(request) = &peer.restart.pod_test
+        && let Some(cause) = &request.failure
+    {
+        return Some(Why::new(Rule::PodsDoNotStart, describe_failure(name, cause), advice).about(name));
+    }
+    let fault = peer.restart.pod_network.as_ref()?;
+    Some(Why::new(Rule::PodNetwork, describe_network_fault(name, &fault.failure), advice).about(name))
 }
 
 fn report_own_test(seen: View<'_, PodTests>) -> Option<Why> {
-    let pods = &seen.own.test;
+    let status = &seen.own.test;
     let name = &seen.node.name;
 
-    match (&pods.result, &pods.network.fault) {
-        // The server's test has passed, so the failure comes from the network probes.
-        (PodResult::Failed(cause), Some(fault)) if pods.failed_part.is_none() => {
-            Some(Why::new(Rule::PodsDoNotStart, describe_failure(name, cause), fault.advice.clone()))
-        }
-        (PodResult::Failed(cause), _) => Some(report_failed_part(seen, cause)),
-        (PodResult::Pending, _) => {
+    match &status.result {
+        PodResult::Pending => {
             let detail = format!("{name} has yet to show that a pod starts there, and reaches the cluster");
             Some(Why::new(Rule::PodTest, detail, "continues by itself"))
         }
-        (PodResult::Skipped | PodResult::Passed, fault) => fault.as_ref().map(|fault| {
-            Why::new(
-                Rule::PodNetwork,
-                describe_network_fault(name, &fault.claim.failure),
-                fault.advice.clone(),
-            )
-        }),
+        PodResult::Failed(cause) => {
+            let mut detail = describe_failure(name, cause);
+            // If the tester has found no failure, the test has failed because of the network probes.
+            if status.failed_part.is_none()
+                && let Some(fault) = &status.network.fault
+            {
+                return Some(Why::new(Rule::PodsDoNotStart, detail, fault.advice.clone()));
+            }
+            if let Some(line) = &status.log.repeated_error {
+                detail = format!("{}. k3s keeps logging: {line}", detail.trim_end_matches('.'));
+            }
+            Some(Why::new(Rule::PodsDoNotStart, detail, advise_on_failed_part(seen, cause)))
+        }
+        // A network fault is reported even if it does not fail the test.
+        PodResult::Skipped | PodResult::Passed => {
+            let fault = status.network.fault.as_ref()?;
+            let detail = describe_network_fault(name, &fault.claim.failure);
+            Some(Why::new(Rule::PodNetwork, detail, fault.advice.clone()))
+        }
     }
 }
 
-fn report_failed_part(seen: View<'_, PodTests>, cause: &str) -> Why {
-    let pods = &seen.own.test;
+fn advise_on_failed_part(seen: View<'_, PodTests>, cause: &str) -> String {
+    let status = &seen.own.test;
     let name = &seen.node.name;
-    let mut detail = describe_failure(name, cause);
-    if let Some(line) = &pods.log.repeated_error {
-        detail = format!("{}. k3s keeps logging: {line}", detail.trim_end_matches('.'));
-    }
+    let has_disk_pressure = seen.own.reading.suspicion.as_deref() == Some(DISK_PRESSURE);
 
-    let next = match pods.failed_part.unwrap_or_default() {
-        Part::Start if seen.own.reading.suspicion.as_deref() == Some(DISK_PRESSURE) => format!(
+    match status.failed_part.unwrap_or(Part::Start) {
+        Part::Start if has_disk_pressure => format!(
             "free space on {name}, until 15 % of the kubelet's and k3s's file systems are free. The taint goes five \
              minutes later. To see them: df -h /var/lib/kubelet /var/lib/rancher"
         ),
@@ -336,7 +383,7 @@ fn report_failed_part(seen: View<'_, PodTests>, cause: &str) -> Why {
             "fix that cause; the test repeats by itself. If it names a webhook, set the webhook's failurePolicy to \
              Ignore until its pod runs. For more: kubectl describe node {name}"
         ),
-        Part::Kubelet if pods.log.is_proxied => format!(
+        Part::Kubelet if status.log.is_proxied => format!(
             "k3s has HTTPS_PROXY here, and NO_PROXY lacks {}: {}",
             seen.node.address,
             Rule::K3sProxy.advice().unwrap_or_default().replace('`', "")
@@ -345,8 +392,7 @@ fn report_failed_part(seen: View<'_, PodTests>, cause: &str) -> Why {
             "allow TCP port {KUBELET_PORT} on {name}. If k3s has a proxy on the servers, add the network of the nodes \
              to NO_PROXY there. To check the host: muster doctor"
         ),
-    };
-    Why::new(Rule::PodsDoNotStart, detail, next)
+    }
 }
 
 #[cfg(test)]

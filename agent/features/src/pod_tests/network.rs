@@ -2,9 +2,9 @@
 //! visitor (a client from outside) reaches the ingress.
 //!
 //! Each machine probes a few others in rounds, so the cost grows only linearly with the cluster. Every lasting
-//! failure is reported, also in the machine's claim. But the pod test, which decides
-//! whether this machine counts as able to run pods, fails only if this machine is cut off: a fault of another
-//! machine, or of DNS, must not keep a healthy machine from replacing the faulty one.
+//! failure is reported, in the status and to the peers. But the pod test, which decides whether this machine counts
+//! as able to run pods, fails only if this machine is cut off: a fault of another machine, or of DNS, must not keep a
+//! healthy machine from replacing the faulty one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -24,6 +24,7 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the pod test waits for failures to either end or prove lasting.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// What a probe tries to reach, the most basic first: a failure of one target can explain those of later ones.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
     /// The Service of the API, which every cluster has.
@@ -91,7 +92,7 @@ impl Round {
     }
 
     /// Whether there are other machines to reach, and all of them are among these failures.
-    fn misses_all_machines(&self, failures: &[&ProbeResult]) -> bool {
+    fn reaches_no_machine(&self, failures: &[&ProbeResult]) -> bool {
         let mut machines =
             self.results.iter().filter(|result| matches!(result.target, Target::Machine(_))).peekable();
 
@@ -144,39 +145,39 @@ pub(super) struct NetworkTest {
 }
 
 impl NetworkTest {
-    /// Judges the latest round of probes. `backend` is flannel's backend, which the advice depends on.
+    /// Records and judges the latest round of probes. `backend` is flannel's backend, which the advice depends on.
     pub(super) fn observe(&mut self, seen: View<'_>, backend: &str, round: Option<&Round>) -> NetworkSeen {
         let began_at = *self.began_at.get_or_insert(seen.now);
         let Some(round) = round.filter(|round| round.began_at >= began_at) else {
-            self.is_wait_over |= seen.age(began_at) >= ROUND_TIMEOUT;
-            let reach = if self.is_wait_over { Reach::Enough } else { Reach::Unproven };
-            return NetworkSeen { is_probed: true, reach, ..NetworkSeen::default() };
+            if seen.age(began_at) >= ROUND_TIMEOUT {
+                self.is_wait_over = true;
+            }
+            return NetworkSeen { is_probed: true, reach: self.presumed_reach(), ..NetworkSeen::default() };
         };
-        self.count_failures(round);
+        self.record_round(round);
 
+        // One round in which this machine is not cut off is enough to end the wait.
         let failures: Vec<&ProbeResult> = round.list_failures().collect();
-        self.is_wait_over |= !is_cut_off(seen, round, &failures) || seen.age(began_at) >= VERDICT_TIMEOUT;
+        if !is_cut_off(seen, round, &failures) || seen.age(began_at) >= VERDICT_TIMEOUT {
+            self.is_wait_over = true;
+        }
 
-        let mut lasting_failures: Vec<&ProbeResult> =
-            failures.into_iter().filter(|failure| self.has_lasted(&failure.target, round)).collect();
-        let closed =
-            lasting_failures.iter().find(|failure| self.may_be_closed_on_purpose(seen, &failure.target));
-        let closed_ingress = closed.map(|failure| failure.address);
-        lasting_failures.retain(|failure| !self.may_be_closed_on_purpose(seen, &failure.target));
+        // Only lasting failures count against this machine.
+        let lasting_failures = failures.into_iter().filter(|failure| self.has_lasted(&failure.target, round));
+        let (closed_ingresses, faults): (Vec<&ProbeResult>, Vec<&ProbeResult>) =
+            lasting_failures.partition(|failure| self.may_be_closed_on_purpose(seen, &failure.target));
 
-        let reach = if is_cut_off(seen, round, &lasting_failures) {
-            Reach::CutOff
-        } else if self.is_wait_over {
-            Reach::Enough
-        } else {
-            Reach::Unproven
-        };
         NetworkSeen {
             is_probed: true,
-            reach,
-            fault: describe_fault(seen, backend, round, &lasting_failures),
-            closed_ingress,
+            reach: if is_cut_off(seen, round, &faults) { Reach::CutOff } else { self.presumed_reach() },
+            fault: describe_fault(seen, backend, round, &faults),
+            closed_ingress: closed_ingresses.first().map(|failure| failure.address),
         }
+    }
+
+    /// The reach while no lasting failure shows that this machine is cut off.
+    fn presumed_reach(&self) -> Reach {
+        if self.is_wait_over { Reach::Enough } else { Reach::Unproven }
     }
 
     /// Whether a remote ingress has never answered, perhaps because a security group admits only a load balancer. A
@@ -195,11 +196,12 @@ impl NetworkTest {
         NetworkSeen::default()
     }
 
-    fn count_failures(&mut self, round: &Round) {
-        let is_already_counted = self.last_round_began_at.replace(round.began_at) == Some(round.began_at);
-        if is_already_counted {
+    /// Extends the streak of each failed target, and ends all others. A round counts once, however many ticks see it.
+    fn record_round(&mut self, round: &Round) {
+        if self.last_round_began_at == Some(round.began_at) {
             return;
         }
+        self.last_round_began_at = Some(round.began_at);
 
         let passed = round.results.iter().filter(|result| result.error.is_none());
         self.answered_targets.extend(passed.map(|result| result.target.clone()));
@@ -212,10 +214,11 @@ impl NetworkTest {
     }
 
     fn has_lasted(&self, target: &Target, round: &Round) -> bool {
-        // `FAILURE_DELAY` waits out a dead machine's pods. While cluster DNS answers, those cannot be why outside
-        // names fail.
-        let is_unambiguous = *target == Target::OutsideNames && !self.streaks.contains_key(&Target::Dns);
-        let delay = if is_unambiguous { Duration::ZERO } else { FAILURE_DELAY };
+        // The delay gives Kubernetes time to take a dead machine's pods out of their Services. If the cluster's DNS
+        // answers but outside names fail, a dead pod is not the cause, so there is nothing to wait for.
+        let is_upstream_dns_fault =
+            *target == Target::OutsideNames && !self.streaks.contains_key(&Target::Dns);
+        let delay = if is_upstream_dns_fault { Duration::ZERO } else { FAILURE_DELAY };
 
         self.streaks.get(target).is_some_and(|streak| {
             streak.rounds >= MIN_FAILED_ROUNDS && round.began_at - streak.since >= delay
@@ -223,20 +226,23 @@ impl NetworkTest {
     }
 }
 
-/// Whether the failures show that this machine is at fault: it misses the API's Service, or all probed machines.
+/// Whether the failures show that this machine is at fault: it cannot reach the API's Service, or any probed machine.
 /// The latter proves nothing if each of those machines reports that it reaches nobody either.
 fn is_cut_off(seen: View<'_>, round: &Round, failures: &[&ProbeResult]) -> bool {
-    let is_isolated = |name: &str| {
+    if failures.iter().any(|failure| failure.target == Target::Service) {
+        return true;
+    }
+    if !round.reaches_no_machine(failures) {
+        return false;
+    }
+
+    let reports_isolation = |name: &str| {
         let claim = seen.live_members().find(|claim| claim.name == name);
         claim.and_then(|claim| claim.restart.pod_network.as_ref()).is_some_and(|network| network.is_isolated)
     };
-    let misses_all_machines = round.misses_all_machines(failures);
-
-    failures.iter().any(|failure| match &failure.target {
-        Target::Service => true,
-        Target::Machine(name) => misses_all_machines && !is_isolated(name),
-        _ => false,
-    })
+    failures
+        .iter()
+        .any(|failure| matches!(&failure.target, Target::Machine(name) if !reports_isolation(name)))
 }
 
 /// Describes the most basic failure, by the order of `Target`. DNS, for example, needs Services and other machines.
@@ -250,18 +256,18 @@ fn describe_fault(
     let source =
         round.source.as_ref().map_or_else(|| "the machine".to_owned(), |pod| format!("the pod {pod}"));
     let address = first.address.ip();
-    let misses = |goal: &str| format!("{source} does not reach {goal} at {address}");
+    let does_not_reach = |goal: &str| format!("{source} does not reach {goal} at {address}");
     let what = match &first.target {
-        Target::Service => misses("the Service kubernetes"),
-        Target::Machine(name) => misses(&format!("a pod on {name}")),
+        Target::Service => does_not_reach("the Service kubernetes"),
+        Target::Machine(name) => does_not_reach(&format!("a pod on {name}")),
         Target::OwnIngress => format!("the ingress does not answer on port 80 or 443 of {address}"),
         Target::Ingress(name) => format!("a visitor does not reach the ingress on port 80 or 443 of {name}"),
         Target::FloatingIngress => {
             format!("a visitor does not reach the ingress at the floating address {address}")
         }
-        Target::Dns => misses("the cluster's DNS"),
+        Target::Dns => does_not_reach("the cluster's DNS"),
         Target::HostDns => format!("pods with hostNetwork do not reach the cluster's DNS at {address}"),
-        Target::OutsideNames => misses("a name server for outside names through the cluster's DNS"),
+        Target::OutsideNames => does_not_reach("a name server for outside names through the cluster's DNS"),
         Target::SearchDomain(domain) => {
             format!("pods resolve outside names wrongly, because they try the search domain {domain} first")
         }
@@ -269,12 +275,23 @@ fn describe_fault(
     };
 
     let failure = brief(&format!("{what} ({})", first.error.as_deref().unwrap_or_default()));
-    let claim = PodNetworkClaim { failure, is_isolated: round.misses_all_machines(failures) };
-    Some(NetworkFault { claim, advice: advise(seen, backend, &first.target) })
+    let claim = PodNetworkClaim { failure, is_isolated: round.reaches_no_machine(failures) };
+
+    let mut advice = advise(backend, &first.target);
+    if may_be_blocked_by_own_firewall(&first.target)
+        && let Some(firewall) = seen.core.describe_firewall()
+    {
+        advice = format!("{advice}. On this machine, {}", firewall.detail);
+    }
+    Some(NetworkFault { claim, advice })
 }
 
-fn advise(seen: View<'_>, backend: &str, target: &Target) -> String {
-    let checks = match target {
+fn may_be_blocked_by_own_firewall(target: &Target) -> bool {
+    !matches!(target, Target::Ingress(_) | Target::SearchDomain(_) | Target::PortlessService(_))
+}
+
+fn advise(backend: &str, target: &Target) -> String {
+    match target {
         Target::Service => {
             "run muster doctor, which checks the firewall, IP forwarding, and whether a VPN or a network manager \
              interferes with pods. Then read what kube-proxy says in k3s's log"
@@ -296,28 +313,25 @@ fn advise(seen: View<'_>, backend: &str, target: &Target) -> String {
                             test that, run here: ethtool -K flannel.1 tx-checksum-ip-generic off"
             .to_owned(),
         Target::OwnIngress => "check that the ingress has a ready pod: kubectl get pods -A -o wide".to_owned(),
-        Target::Ingress(name) => {
-            // The arms that return early omit the note on this machine's firewall, which is not their cause.
-            return format!(
-                "if the ingress has a ready pod, a firewall is the likely cause. Allow TCP ports 80 and 443 to {name}, \
-                 also from the nodes. Its own firewall must let it forward them to pods. Run there: muster doctor"
-            );
-        }
+        Target::Ingress(name) => format!(
+            "if the ingress has a ready pod, a firewall is the likely cause. Allow TCP ports 80 and 443 to {name}, \
+             also from the nodes. Its own firewall must let it forward them to pods. Run there: muster doctor"
+        ),
         Target::FloatingIngress => {
             "muster status shows which server holds the address. Check that it runs ServiceLB's pod, and that its \
              firewall forwards TCP ports 80 and 443 to pods. Run there: muster doctor"
                 .to_owned()
         }
         Target::SearchDomain(_) => {
-            return "remove that domain from this machine's search list. Or, on a server, copy resolv.conf without it to \
-                    /etc/muster, and set resolv-conf to that file in k3s.server-config and k3s.agent-config. Then \
-                    restart the pods"
-                .to_owned();
+            "remove that domain from this machine's search list. Or, on a server, copy resolv.conf without it to \
+             /etc/muster, and set resolv-conf to that file in k3s.server-config and k3s.agent-config. Then \
+             restart the pods"
+                .to_owned()
         }
         Target::PortlessService(_) => {
-            return "give it another port, or publish it with an Ingress. ServiceLB can give each port of a node to \
-                    one Service only, and Traefik has 80 and 443. To see the others: kubectl get services -A"
-                .to_owned();
+            "give it another port, or publish it with an Ingress. ServiceLB can give each port of a node to \
+             one Service only, and Traefik has 80 and 443. To see the others: kubectl get services -A"
+                .to_owned()
         }
         Target::OutsideNames => {
             "the machine's own name server answers. If it has changed, CoreDNS still has the old one: kubectl -n \
@@ -328,11 +342,6 @@ fn advise(seen: View<'_>, backend: &str, target: &Target) -> String {
         Target::Dns => "read CoreDNS's log: kubectl -n kube-system logs -l k8s-app=kube-dns. Then check \
                         br_netfilter and the firewall, here and on CoreDNS's machines: muster doctor"
             .to_owned(),
-    };
-
-    match seen.core.describe_firewall() {
-        Some(firewall) => format!("{checks}. On this machine, {}", firewall.detail),
-        None => checks,
     }
 }
 
@@ -349,14 +358,17 @@ pub fn remark_on_visitors(seen: View<'_>, round: &Round, network: &NetworkSeen) 
              clients may be locked out as well: run muster doctor on that machine",
         ));
     }
-    let own = round.results.iter().find(|result| result.target == Target::OwnIngress)?;
-    seen.heard().next().is_none().then(|| {
-        Why::new(
-            Rule::IngressUnchecked,
-            "this is the only machine, so Muster cannot check that its firewall lets visitors reach the ingress",
-            format!("test it from another computer: curl -I http://{}", own.address),
-        )
-    })
+
+    let is_only_machine = seen.heard().next().is_none();
+    if !is_only_machine {
+        return None;
+    }
+    let own_ingress = round.results.iter().find(|result| result.target == Target::OwnIngress)?;
+    Some(Why::new(
+        Rule::IngressUnchecked,
+        "this is the only machine, so Muster cannot check that its firewall lets visitors reach the ingress",
+        format!("test it from another computer: curl -I http://{}", own_ingress.address),
+    ))
 }
 
 /// The machines to probe: the next few after this one by name, wrapping around, so that probes spread evenly.
@@ -366,7 +378,9 @@ pub fn list_peers(seen: View<'_>) -> Vec<String> {
     };
     let mut names: Vec<&String> = seen.live_members().filter(runs_pods).map(|claim| &claim.name).collect();
     names.retain(|name| **name != seen.node.name);
-    names.sort_by_key(|name| (**name < seen.node.name, *name));
+    names.sort();
+    let earlier_names = names.partition_point(|name| **name < seen.node.name);
+    names.rotate_left(earlier_names);
 
     names.into_iter().take(MAX_PEERS).cloned().collect()
 }

@@ -20,7 +20,7 @@ fn answered(start: i64, since: i64, result: PodResult) -> PodReading {
 }
 
 /// Passes a result on to the core, as a tick does.
-fn show(seen: &mut Observed, pods: PodsSeen) {
+fn show(seen: &mut Observed, pods: TestStatus) {
     facts_of::<PodTests>(seen).test = pods;
     derive_condition(seen);
     heal_of(seen).restart.health.pods = seen.condition.pods.clone();
@@ -29,46 +29,47 @@ fn show(seen: &mut Observed, pods: PodsSeen) {
 #[test]
 fn each_start_needs_its_own_answer() {
     let (seen, _) = healer(&settings(&[]));
-    let mut test = PodTest::default();
-    assert_eq!(test.observe(seen.view(), reading(1, 100)).result, PodResult::Pending);
+    let mut test = TestTracker::default();
+    assert_eq!(test.update(seen.view(), reading(1, 100)).result, PodResult::Pending);
 
-    let passed = test.observe(seen.view(), answered(1, 100, PodResult::Passed));
-    assert_eq!(passed, PodsSeen { result: PodResult::Passed, ..PodsSeen::default() });
+    let passed = test.update(seen.view(), answered(1, 100, PodResult::Passed));
+    assert_eq!(passed, TestStatus { result: PodResult::Passed, ..TestStatus::default() });
 
-    assert_eq!(test.observe(seen.view(), answered(2, 100, PodResult::Passed)).result, PodResult::Pending);
-    assert_eq!(test.observe(seen.view(), PodReading::default()), PodsSeen::default(), "it was switched off");
+    assert_eq!(test.update(seen.view(), answered(2, 100, PodResult::Passed)).result, PodResult::Pending);
+    assert_eq!(test.update(seen.view(), PodReading::default()), TestStatus::default(), "it was switched off");
 }
 
 #[test]
 fn a_stuck_pod_opens_one_more_test_and_is_no_failure_itself() {
     let (seen, _) = healer(&settings(&[]));
-    let mut test = PodTest::default();
-    test.observe(seen.view(), reading(1, 100));
-    test.observe(seen.view(), answered(1, 100, PodResult::Passed));
+    let mut test = TestTracker::default();
+    test.update(seen.view(), reading(1, 100));
+    test.update(seen.view(), answered(1, 100, PodResult::Passed));
     let stuck = |reading| PodReading { suspicion: Some("web".into()), ..reading };
 
-    let again = test.observe(seen.view(), stuck(reading(1, 200)));
+    let again = test.update(seen.view(), stuck(reading(1, 200)));
     assert!(again.request.is_some() && again.result == PodResult::Passed);
 
-    test.observe(seen.view(), stuck(answered(1, 200, PodResult::Passed)));
-    assert_eq!(test.observe(seen.view(), stuck(reading(1, 300))).request, None);
+    test.update(seen.view(), stuck(answered(1, 200, PodResult::Passed)));
+    assert_eq!(test.update(seen.view(), stuck(reading(1, 300))).request, None);
 }
 
 #[test]
 fn silence_holds_nothing_back_and_a_late_failure_is_reported_without_changing_the_plan() {
     let ours = settings(&[]);
     let (mut seen, _) = healer(&ours);
-    let mut test = PodTest::default();
-    test.observe(seen.view(), reading(1, 100));
+    let mut test = TestTracker::default();
+    test.update(seen.view(), reading(1, 100));
     seen.now += ANSWER_TIMEOUT;
-    assert_eq!(test.observe(seen.view(), reading(1, 250)).result, PodResult::Skipped);
+    assert_eq!(test.update(seen.view(), reading(1, 250)).result, PodResult::Skipped);
     let healthy = decide(&seen, &ours);
 
     let mut failed = answered(1, 100, PodResult::Failed("no sandbox".into()));
     failed.log.repeated_error = Some("failed calling webhook \"nodes.example\"".into());
-    let pods = test.observe(seen.view(), failed);
+    let pods = test.update(seen.view(), failed);
     show(&mut seen, pods);
-    facts_of::<PodTests>(&mut seen).running = list_assignments(view_of(&seen)).into_iter().collect();
+    facts_of::<PodTests>(&mut seen).running_assignments =
+        list_assignments(view_of(&seen)).into_iter().collect();
 
     let plan = decide(&seen, &ours);
     let why = plan.why.iter().find(|why| why.rule == Rule::PodsDoNotStart).unwrap();
@@ -98,7 +99,7 @@ fn a_server_that_only_watches_is_not_expected_to_test_agents() {
 
         record(&mut seen).data = Data::member(Role::Agent, &born);
         muster_core::decide::testing::view(&mut seen).peers.retain(|_, peer| peer.claim.name == "a");
-        let result = PodTest::default().observe(seen.view(), reading(1, 100)).result;
+        let result = TestTracker::default().update(seen.view(), reading(1, 100)).result;
         assert_eq!(result == PodResult::Pending, tests);
     }
 }
@@ -106,11 +107,11 @@ fn a_server_that_only_watches_is_not_expected_to_test_agents() {
 #[test]
 fn a_failed_pull_points_at_mirrors_and_not_at_webhooks() {
     let (mut seen, _) = healer(&settings(&[]));
-    let mut test = PodTest::default();
-    test.observe(seen.view(), reading(1, 100));
+    let mut test = TestTracker::default();
+    test.update(seen.view(), reading(1, 100));
     let result = PodResult::Failed("failed to pull image \"rancher/mirrored-pause:3.6\"".into());
     let answer = Some(PodAnswer { since: 100, result, part: Part::Start });
-    let pods = test.observe(seen.view(), PodReading { answer, ..reading(1, 105) });
+    let pods = test.update(seen.view(), PodReading { answer, ..reading(1, 105) });
     show(&mut seen, pods);
 
     let why = report_tests(view_of(&seen)).remove(0);
@@ -120,14 +121,14 @@ fn a_failed_pull_points_at_mirrors_and_not_at_webhooks() {
 #[test]
 fn an_unreachable_kubelet_points_at_the_proxy_and_not_at_webhooks() {
     let (mut seen, _) = healer(&settings(&[]));
-    let mut test = PodTest::default();
-    test.observe(seen.view(), reading(1, 100));
+    let mut test = TestTracker::default();
+    test.update(seen.view(), reading(1, 100));
 
     for (is_proxied, check) in [(true, "NO_PROXY lacks"), (false, "10250")] {
         let answer =
             PodAnswer { since: 100, result: PodResult::Failed("Forbidden".into()), part: Part::Kubelet };
         let log = LogClues { is_proxied, ..LogClues::default() };
-        let pods = test.observe(seen.view(), PodReading { answer: Some(answer), log, ..reading(1, 105) });
+        let pods = test.update(seen.view(), PodReading { answer: Some(answer), log, ..reading(1, 105) });
         show(&mut seen, pods);
 
         let why = report_tests(view_of(&seen)).remove(0);
@@ -143,8 +144,8 @@ fn a_lasting_fault_of_the_network_is_reported_and_fails_the_test_if_it_is_this_m
         (Target::Service, None, None, true),
     ] {
         let (mut seen, _) = healer(&settings(&[]));
-        let mut test = PodTest::default();
-        test.observe(seen.view(), reading(1, 100));
+        let mut test = TestTracker::default();
+        test.update(seen.view(), reading(1, 100));
         let failure =
             ProbeResult { target, address: ([10, 43, 0, 1], 443).into(), error: Some("no answer".into()) };
 
@@ -155,7 +156,7 @@ fn a_lasting_fault_of_the_network_is_reported_and_fails_the_test_if_it_is_this_m
                 round: Some(Round { began_at: seen.now, results: vec![failure.clone()], ..Round::default() }),
                 ..answered(1, 100, PodResult::Passed)
             };
-            let pods = test.observe(seen.view(), reading);
+            let pods = test.update(seen.view(), reading);
             show(&mut seen, pods);
             assert_eq!(seen.heal.restart.health.runs_pods(), runs_pods);
         }

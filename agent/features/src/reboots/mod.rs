@@ -78,7 +78,9 @@ impl Feature for Reboots {
     }
 
     fn report_condition(&self, condition: &mut Condition) {
-        condition.needs_drain |= self.is_needed;
+        if self.is_needed {
+            condition.needs_drain = true;
+        }
     }
 
     fn find_due(seen: View<'_, Self>, role: Role) -> Option<Due<Reboot>> {
@@ -120,12 +122,19 @@ pub enum RebootOrder {
 
 impl RebootOrder {
     fn next(self, order: &Known<Order>, now: Instant) -> Self {
+        match self {
+            Self::Since(at) if now - at >= REBOOT_DEADLINE => return Self::Expired(now),
+            Self::Expired(at) if now - at < BACK_OFF => return self,
+            _ => {}
+        }
+        if order.is_unknown() {
+            return self;
+        }
+
         let is_ordered = *order == Known::Yes(Order::Reboot);
         match (self, is_ordered) {
-            (Self::Since(at), _) if now - at >= REBOOT_DEADLINE => Self::Expired(now),
-            (Self::Expired(at), _) if now - at < BACK_OFF => self,
-            _ if order.is_unknown() => self,
             (_, false) => Self::Absent,
+            // An order becomes valid only if Muster has seen the Node without it before.
             (Self::Absent, true) => Self::Since(now),
             (_, true) => self,
         }
@@ -136,13 +145,15 @@ impl RebootOrder {
 pub fn asks_for_reboot(seen: View<'_, Reboots>) -> bool {
     let Data::Member { role, .. } = seen.record.data else { return false };
     // During `muster pause` the machine stops asking, and so gets its pods back.
-    seen.own.is_needed
-        && !seen.core.is_paused()
-        && match seen.own.order {
-            RebootOrder::Since(_) => true,
-            RebootOrder::Absent => find_objection(seen, role).is_none() && !lets_others_go_first(seen),
-            RebootOrder::MayBeOld | RebootOrder::Expired(_) => false,
-        }
+    if !seen.own.is_needed || seen.core.is_paused() {
+        return false;
+    }
+    match seen.own.order {
+        // It keeps asking until it goes down, because the healer ends the turn of a machine that stops asking.
+        RebootOrder::Since(_) => true,
+        RebootOrder::Absent => find_objection(seen, role).is_none() && !lets_others_go_first(seen),
+        RebootOrder::MayBeOld | RebootOrder::Expired(_) => false,
+    }
 }
 
 /// Whether a peer needs a reboot. One that cannot ask for its turn yet publishes a receipt instead.
@@ -165,6 +176,7 @@ fn find_objection(seen: View<'_, Reboots>, role: Role) -> Option<Cow<'static, st
         return Some(limit.into());
     }
     if let Some(manual_reboot_advice) = advise_manual_reboot(role, voters(seen.core.members()).count()) {
+        // The cluster is too small. If that is only because a server is missing, report the wait for it instead.
         return wait_for_missing_server(seen.shared()).or(Some(manual_reboot_advice.into()));
     }
     if seen.restart.release.is_binary_replaced {
@@ -187,19 +199,22 @@ pub fn explain_daily_limit(past: &PastReboots) -> Option<String> {
 }
 
 fn find_due_reboot(seen: View<'_, Reboots>, role: Role) -> Option<Due<Reboot>> {
-    seen.own.is_needed.then(|| Due {
+    if !seen.own.is_needed {
+        return None;
+    }
+    let wait_for_order = match seen.own.order {
+        RebootOrder::Since(_) => None,
+        RebootOrder::Expired(_) => Some(MISSED_DEADLINE),
+        RebootOrder::MayBeOld | RebootOrder::Absent => Some(
+            "waits for its turn: machines reboot one at a time, while all servers are healthy. See muster why on the servers",
+        ),
+    };
+    Some(Due {
         operation: Operation::Reboot,
         rule: Rule::RebootDue,
         detail: "this machine needs a reboot".to_owned(),
         fix: "it was drained, and it reboots now",
-        hold: find_objection(seen, role).or(match seen.own.order {
-            RebootOrder::Since(_) => None,
-            RebootOrder::Expired(_) => Some(MISSED_DEADLINE.into()),
-            RebootOrder::MayBeOld | RebootOrder::Absent => Some(
-                "waits for its turn: machines reboot one at a time, while all servers are healthy. See muster why on the servers"
-                    .into(),
-            ),
-        }),
+        hold: find_objection(seen, role).or(wait_for_order.map(Cow::Borrowed)),
         required_servers: RequiredServers::All,
         act: Some(Reboot { role }),
     })
@@ -226,27 +241,15 @@ fn finish_turn(seen: View<'_, Reboots>) -> Option<Advice> {
     Some(Advice::act(why, Remedy::Settle { name: name.clone() }))
 }
 
-/// Gives the next machine its turn: the one that is already drained, then servers, then agents.
+/// Gives the turn to the first machine in the queue whose drain is not blocked, unless a machine still has its turn.
 fn begin_next_turn(seen: View<'_, Reboots>, healer: HealerSeen<'_>) -> Advice {
     if let Some(NodeSeen { name, .. }) = list_ordered_nodes(seen).next() {
         let next = "no other machine reboots before it is back. If it never returns: docs/recovery.md#programs-of-a-dead-machine";
         return Advice::wait(Why::new(Rule::Rebooting, format!("{name} has its turn to reboot"), next));
     }
-    let asking = seen.live_members().filter(|claim| claim.restart.reboot && claim.phase == Phase::Serving);
-    let mut queue: Vec<(&str, Role)> =
-        asking.filter(|claim| claim.name != seen.node.name).map(|claim| (&*claim.name, claim.role)).collect();
-    if asks_for_reboot(seen) {
-        queue.push((&*seen.node.name, Role::Server));
-    }
-    queue.sort_by_key(|&(name, role)| (healer.drained != Some(name), role != Role::Server, name));
 
     let mut why = Vec::new();
-    for (name, _) in queue {
-        // Skip duplicated names, because any worker can claim the name of another machine.
-        let claimants = seen.live_members().filter(|claim| claim.name == name).count();
-        if name != seen.node.name && claimants > 1 {
-            continue;
-        }
+    for name in list_queue(seen, healer.drained) {
         if let Some(skipped) = explain_blocked_drain(seen, name) {
             why.push(skipped);
             continue;
@@ -258,18 +261,52 @@ fn begin_next_turn(seen: View<'_, Reboots>, healer: HealerSeen<'_>) -> Advice {
     Advice { why, ..Advice::default() }
 }
 
+/// The machines that ask for a reboot: first the one that is already drained, then servers, then agents, by name.
+fn list_queue<'a>(seen: View<'a, Reboots>, drained: Option<&str>) -> Vec<&'a str> {
+    // Skip duplicated names, because any worker can claim the name of another machine.
+    let is_unique = |name: &str| {
+        name != seen.node.name && seen.live_members().filter(|claim| claim.name == name).count() == 1
+    };
+    let asking = seen.live_members().filter(|claim| claim.restart.reboot && claim.phase == Phase::Serving);
+    let mut queue: Vec<(&str, Role)> =
+        asking.filter(|claim| is_unique(&claim.name)).map(|claim| (&*claim.name, claim.role)).collect();
+    if asks_for_reboot(seen) {
+        queue.push((&*seen.node.name, Role::Server));
+    }
+
+    queue.sort_by_key(|&(name, role)| {
+        let precedence = if drained == Some(name) {
+            Precedence::Drained
+        } else if role == Role::Server {
+            Precedence::Server
+        } else {
+            Precedence::Agent
+        };
+        (precedence, name)
+    });
+    queue.into_iter().map(|(name, _)| name).collect()
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Precedence {
+    Drained,
+    Server,
+    Agent,
+}
+
 /// Why a machine is skipped for now: its last drain was blocked.
 fn explain_blocked_drain(seen: View<'_, Reboots>, name: &str) -> Option<Why> {
     if is_forced(seen, name) {
         return None;
     }
     let blocked_drain = seen.core.find_held_drain(name)?;
+    let retry_in = blocked_drain.time_until_retry(seen.now)?;
+    // Rounded up to a multiple of five.
+    let minutes = retry_in.as_secs().div_ceil(5 * 60) * 5;
     let next = format!(
-        "Muster retries within {} minutes. Give the pod a ready replica on another machine. To reboot anyway, \
+        "Muster retries within {minutes} minutes. Give the pod a ready replica on another machine. To reboot anyway, \
          which can take down the last replica of a database or volume, set host.reboots = \"forced\" on {name}, \
-         and restart Muster there",
-        // In minutes, rounded up to a multiple of five.
-        blocked_drain.time_until_retry(seen.now)?.as_secs().div_ceil(300) * 5
+         and restart Muster there"
     );
     Some(Why::new(Rule::RebootHeld, format!("{name} needs a reboot, but {}", blocked_drain.cause), next))
 }
@@ -307,15 +344,20 @@ fn give_turn(seen: View<'_, Reboots>, name: &str, healer: HealerSeen<'_>) -> Adv
 fn list_waiting_receipts(seen: View<'_, Reboots>) -> Vec<Receipt> {
     let waiting =
         |name: &str, blocker| Receipt::new(OrderId::new(OrderKind::Reboot, name), State::Waiting(blocker));
-    let mut receipts =
-        Vec::from_iter(find_own_blocker(seen).map(|blocker| waiting(&seen.node.name, blocker)));
+    let mut receipts = Vec::new();
+    if let Some(blocker) = find_own_blocker(seen) {
+        receipts.push(waiting(&seen.node.name, blocker));
+    }
     if !seen.core.is_healer() {
         return receipts;
     }
 
-    let others = seen.live().filter(|claim| claim.restart.reboot).map(|claim| &claim.name);
-    let asking = others.chain(asks_for_reboot(seen).then_some(&seen.node.name));
-    let blocked = asking.filter_map(|name| {
+    let mut asking: Vec<&str> =
+        seen.live().filter(|claim| claim.restart.reboot).map(|claim| &*claim.name).collect();
+    if asks_for_reboot(seen) {
+        asking.push(&seen.node.name);
+    }
+    let blocked = asking.into_iter().filter_map(|name| {
         let why = explain_blocked_drain(seen, name)?;
         Some(waiting(name, Blocker::from_hazard(Hazard::Budget, &why).needing_person()))
     });
@@ -330,9 +372,13 @@ fn find_own_blocker(seen: View<'_, Reboots>) -> Option<Blocker> {
         return None;
     }
 
-    let is_expired = matches!(seen.own.order, RebootOrder::Expired(_));
-    let detail = find_objection(seen, role).or(is_expired.then_some(MISSED_DEADLINE.into()))?;
-    Some(Blocker::from_reason(Cause::Turn, &Why::new(Rule::RebootDue, detail, "")))
+    let detail = match find_objection(seen, role) {
+        Some(objection) => objection,
+        None if matches!(seen.own.order, RebootOrder::Expired(_)) => MISSED_DEADLINE.into(),
+        None => return None,
+    };
+    let no_advice = "";
+    Some(Blocker::from_reason(Cause::Turn, &Why::new(Rule::RebootDue, detail, no_advice)))
 }
 
 /// The reboots that Muster has begun on this machine.

@@ -84,7 +84,10 @@ impl Feature for RemovedMachines {
         if let Some(id) = seen.own.unreadable_entries.first() {
             return Work::default().with_reasons([report_unreadable_entry(id)]);
         }
-        Work::of((merged != *in_config_map && seen.manages_objects()).then_some(RemovalStep::Publish))
+        if merged != *in_config_map && seen.manages_objects() {
+            return Work::of([RemovalStep::Publish]);
+        }
+        Work::default()
     }
 
     fn claim(seen: View<'_, Self>, role: Role) -> Option<ClaimPart> {
@@ -151,10 +154,12 @@ fn list_announced(seen: View<'_, RemovedMachines>) -> Vec<NodeId> {
     }
 
     let merged = merge_removals(seen);
-    let mut latest_first = Vec::from_iter(merged.list_removed().into_iter().enumerate());
-    // Move the older removals of unreachable machines to the end.
-    latest_first.sort_by_key(|(position, id)| *position >= ALWAYS_ANNOUNCED && !is_live(seen, id));
-    latest_first.into_iter().take(MAX_ANNOUNCED).map(|(_, id)| id.clone()).collect()
+    let latest_first: Vec<&NodeId> = merged.list_removed().into_iter().collect();
+    let (latest, older) = latest_first.split_at(ALWAYS_ANNOUNCED.min(latest_first.len()));
+    let older_live = older.iter().filter(|id| is_live(seen, id));
+    let older_unreachable = older.iter().filter(|id| !is_live(seen, id));
+
+    latest.iter().chain(older_live).chain(older_unreachable).take(MAX_ANNOUNCED).copied().cloned().collect()
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use muster_core::config::revisions::{Imported, Progress, Revision, RevisionClaim, Revisions, Stage, Stamp};
-use muster_core::decide::shared_settings;
+use muster_core::decide::{shared_settings, track_since};
 use muster_core::feature::{RevisionSeen, View};
 use muster_core::ledger::Data;
 use muster_core::status::StatusRevision;
@@ -68,7 +68,7 @@ pub trait RevisionStore {
 pub struct RevisionKeeper {
     /// The values with which this Muster process runs.
     pub running_values: BTreeMap<String, Value>,
-    /// The values that this process has imported from the servers' configuration files. `running` overrides them.
+    /// The values that this process has imported from the servers' configuration files. `running_values` win.
     pub running_import: Option<Imported>,
     pub claim: RevisionClaim,
     /// Whether k3s is unhealthy, and so restarts without waiting for its turn, for settings that may cure it.
@@ -133,10 +133,11 @@ impl RevisionKeeper {
     /// rolling stamp is not, because its change may still be refused.
     pub fn seen(&self, requested: Option<&Stamp>) -> RevisionSeen {
         let mut claim = self.claim.clone();
-        let requested = requested.filter(|stamp| stamp.stage != Stage::Rolling);
+        let may_gossip_early = requested.is_some_and(|stamp| stamp.stage != Stage::Rolling);
         let newest_known = claim.stamp.as_ref().max(claim.refuses.as_ref());
-        if requested > newest_known {
-            (claim.stamp, claim.progress) = (requested.cloned(), Progress::Receiving);
+        if may_gossip_early && requested > newest_known {
+            claim.stamp = requested.cloned();
+            claim.progress = Progress::Receiving;
         }
         RevisionSeen {
             claim: Some(claim),
@@ -187,6 +188,7 @@ impl RevisionKeeper {
                 }
             }
         } else if copy.is_undo {
+            // The rollout waits for the machines in `checked_by`. An undo has no vote, so all live ones are listed.
             copy.checked_by.extend(shared_settings::members(seen).map(|claim| claim.name.clone()));
         }
 
@@ -208,30 +210,43 @@ impl RevisionKeeper {
         if !is_of_this_cluster || Some(&copy.stamp) <= self.newest_checked_stamp(seen) {
             return Ok(());
         }
-        // Settings that this machine has had before are not checked, so that going back is always possible.
-        let has_had_these_settings = |stored: &Revisions| {
-            let mut known = [stored.in_force(), &stored.before].into_iter().chain(stored.next_undo_target());
-            known.any(|known| known.differences(copy.in_force()).is_empty())
-        };
-        let has_same_import = self.stored.as_ref().is_some_and(|stored| stored.imported == copy.imported);
-        let objection = match &copy.imported {
-            Some(imported) if !has_same_import && !copy.is_undo => {
-                store.object_to_import(copy.in_force(), imported)
-            }
-            _ if self.stored.as_ref().is_some_and(has_had_these_settings) => None,
-            _ => store.objection(copy.in_force(), /* is_proposal */ false),
-        };
-        if let Some(cause) = objection {
+        if let Some(cause) = self.find_objection(store, &copy) {
             self.claim.refuses = Some(copy.stamp);
             self.claim.cause = cause;
             self.refused_at = Some(seen.now);
             return Ok(());
         }
+
         store.save(Some(&copy))?;
-        let old_files = self.stored.as_ref().map(|stored| &stored.in_force().files);
-        self.is_untouched &= old_files.into_iter().flatten().eq(&copy.in_force().files);
+        let changes_files = match &self.stored {
+            Some(stored) => stored.in_force().files != copy.in_force().files,
+            None => !copy.in_force().files.is_empty(),
+        };
+        if changes_files {
+            self.is_untouched = false;
+        }
         self.set_current(Some(copy));
         Ok(())
+    }
+
+    /// Why this machine cannot use the settings that `copy` puts in force.
+    fn find_objection<S: RevisionStore>(&self, store: &S, copy: &Revisions) -> Option<String> {
+        let has_same_import = self.stored.as_ref().is_some_and(|stored| stored.imported == copy.imported);
+        if let Some(imported) = &copy.imported
+            && !has_same_import
+            && !copy.is_undo
+        {
+            return store.object_to_import(copy.in_force(), imported);
+        }
+
+        // Settings that this machine has had before are not checked, so that going back is always possible.
+        if let Some(stored) = &self.stored {
+            let mut known = [stored.in_force(), &stored.before].into_iter().chain(stored.next_undo_target());
+            if known.any(|known| known.differences(copy.in_force()).is_empty()) {
+                return None;
+            }
+        }
+        store.objection(copy.in_force(), /* is_proposal */ false)
     }
 
     /// Brings the files, the running Muster and the claim in line with the saved copy. A server also ends a change
@@ -243,71 +258,108 @@ impl RevisionKeeper {
             store.save(None)?;
             self.set_current(None);
         }
-        self.pending_since =
-            progress::is_change_pending(seen).then(|| self.pending_since.unwrap_or(seen.now));
-        let since = self.stored.as_ref().and_then(|stored| stored.since.clone());
-        // A new change has begun, so record the state before it, and start a new trial.
-        if since != self.applied.since {
-            let rolling = since.as_ref().filter(|since| since.stage == Stage::Rolling);
-            let was_healthy_at_proposal =
-                rolling.is_some_and(|since| Some(since.at(Stage::Proposed)) == self.applied.worked_at);
-            let worked_before = was_healthy_at_proposal || Self::is_healthy(seen);
-            let failed_before = seen.restart.settings.failure_cause.is_some();
-            let applied = Applied { since, worked_before, failed_before, ..Applied::default() };
-            store.save_applied(&applied)?;
-            self.applied = applied;
-            self.trial = if self.is_untouched { RevisionTrial::needless() } else { RevisionTrial::default() };
-            self.rollout = Rollout::default();
-        }
-        let proposed = self.claim.stamp.clone().filter(|stamp| stamp.stage == Stage::Proposed);
-        if proposed.is_some() && proposed != self.applied.worked_at && Self::is_healthy(seen) {
-            let applied = Applied { worked_at: proposed, ..self.applied.clone() };
-            store.save_applied(&applied)?;
-            self.applied = applied;
-        }
-        let empty_revision = Revision::default();
-        let in_force = self.stored.as_ref().map_or(&empty_revision, Revisions::in_force);
+        track_since(&mut self.pending_since, seen.now, progress::is_change_pending(seen));
+        self.record_start_of_change(seen, store)?;
+        self.record_health_at_proposal(seen, store)?;
+
         let is_recheck_due = self.files_placed_at.is_none_or(|at| seen.now >= at + RECHECK_INTERVAL);
         if is_recheck_due && self.stored.is_some() && !store.is_saved() {
             store.save(self.stored.as_ref())?;
         }
+        let empty_revision = Revision::default();
+        let in_force = self.stored.as_ref().map_or(&empty_revision, Revisions::in_force);
         // Also place the files on every tick while joining, because the machine may have just moved them aside.
         if is_recheck_due || (seen.record.data == Data::None && !in_force.files.is_empty()) {
             store.place_files(in_force)?;
             self.files_placed_at = Some(seen.now);
         }
-        let imported = self.stored.as_ref().and_then(|stored| stored.imported.as_ref());
+
         // Load changed values, by a restart of Muster if they cannot be switched in place.
+        let imported = self.stored.as_ref().and_then(|stored| stored.imported.as_ref());
         if in_force.values != self.running_values || imported != self.running_import.as_ref() {
-            if self.reloads_at.is_none() && store.switch_to(in_force) {
-                self.running_values.clone_from(&in_force.values);
-                self.running_import = imported.cloned();
-            } else {
-                // Servers restart Muster one after another. Skip the delay once the earlier ones have finished.
-                self.reloads_at.get_or_insert_with(|| seen.now + progress::reload_delay(seen));
-                if progress::have_earlier_servers_reloaded(seen, self.claim.stamp.as_ref()) {
-                    self.reloads_at = Some(seen.now);
-                }
+            let has_switched = self.reloads_at.is_none() && store.switch_to(in_force);
+            if !has_switched {
+                self.schedule_reload(seen);
                 return Ok(());
             }
+            self.running_values.clone_from(&in_force.values);
+            self.running_import = imported.cloned();
         }
         self.reloads_at = None;
-        let proposal = self.stored.as_ref().filter(|stored| stored.stamp.stage == Stage::Proposed);
-        if is_recheck_due
-            && self.refused_at.is_none()
-            && let Some(proposal) = proposal
-        {
-            let objection = store.objection(&proposal.after, /* is_proposal */ true);
-            self.claim.refuses = objection.is_some().then(|| proposal.stamp.clone());
-            self.claim.cause = objection.unwrap_or_default();
+
+        if is_recheck_due && self.refused_at.is_none() {
+            self.vote_on_proposal(store);
         }
         self.advance_trial(seen, store)?;
-        self.is_untouched |= !self.is_applying_change();
+        // Between two changes, reset the flag for the next one.
+        if !self.is_applying_change() {
+            self.is_untouched = true;
+        }
 
         let Some(stored) = &self.stored else { return Ok(()) };
-        let Some(result) = self.rollout.find_result(seen, &self.claim, stored) else { return Ok(()) };
+        let Some(result) = self.rollout.observe(seen, &self.claim, stored) else { return Ok(()) };
         let ended = stored.clone().end(result);
         self.save_if_newer(seen, store, ended)
+    }
+
+    /// If a new change has begun, records this machine's health before it, and starts a new trial.
+    fn record_start_of_change<S: RevisionStore>(
+        &mut self,
+        seen: View<'_>,
+        store: &mut S,
+    ) -> Result<(), S::Error> {
+        let since = self.stored.as_ref().and_then(|stored| stored.since.clone());
+        if since == self.applied.since {
+            return Ok(());
+        }
+
+        let was_healthy_at_proposal = since.as_ref().is_some_and(|since| {
+            since.stage == Stage::Rolling && Some(since.at(Stage::Proposed)) == self.applied.worked_at
+        });
+        let worked_before = was_healthy_at_proposal || Self::is_healthy(seen);
+        let failed_before = seen.restart.settings.failure_cause.is_some();
+        self.save_applied(store, Applied { since, worked_before, failed_before, ..Applied::default() })?;
+        self.trial = if self.is_untouched { RevisionTrial::needless() } else { RevisionTrial::default() };
+        self.rollout = Rollout::default();
+        Ok(())
+    }
+
+    fn record_health_at_proposal<S: RevisionStore>(
+        &mut self,
+        seen: View<'_>,
+        store: &mut S,
+    ) -> Result<(), S::Error> {
+        let proposed = self.claim.stamp.clone().filter(|stamp| stamp.stage == Stage::Proposed);
+        if proposed.is_some() && proposed != self.applied.worked_at && Self::is_healthy(seen) {
+            self.save_applied(store, Applied { worked_at: proposed, ..self.applied.clone() })?;
+        }
+        Ok(())
+    }
+
+    fn save_applied<S: RevisionStore>(&mut self, store: &mut S, applied: Applied) -> Result<(), S::Error> {
+        store.save_applied(&applied)?;
+        self.applied = applied;
+        Ok(())
+    }
+
+    /// Servers restart Muster one after another. The delay is skipped once the earlier ones have finished.
+    fn schedule_reload(&mut self, seen: View<'_>) {
+        if progress::have_earlier_servers_reloaded(seen, self.claim.stamp.as_ref()) {
+            self.reloads_at = Some(seen.now);
+        } else if self.reloads_at.is_none() {
+            self.reloads_at = Some(seen.now + progress::reload_delay(seen));
+        }
+    }
+
+    /// If the saved copy is a proposal, checks its settings, and puts any objection into the claim.
+    fn vote_on_proposal<S: RevisionStore>(&mut self, store: &S) {
+        if let Some(proposal) = &self.stored
+            && proposal.stamp.stage == Stage::Proposed
+        {
+            let objection = store.objection(&proposal.after, /* is_proposal */ true);
+            self.claim.refuses = if objection.is_some() { Some(proposal.stamp.clone()) } else { None };
+            self.claim.cause = objection.unwrap_or_default();
+        }
     }
 
     /// Whether a fault from now on may be blamed on a change.
@@ -325,7 +377,7 @@ impl RevisionKeeper {
         goes_back || seen.condition.is_etcd_full || was_unhealthy
     }
 
-    /// Advances the trial, saves its milestones, and puts the progress into the claim.
+    /// Advances the trial, saves its milestones, puts the progress into the claim, and sets `must_restart_now`.
     fn advance_trial<S: RevisionStore>(&mut self, seen: View<'_>, store: &mut S) -> Result<(), S::Error> {
         let (progress, cause) = if self.is_applying_change() {
             let has_newly_failed =
@@ -334,26 +386,23 @@ impl RevisionKeeper {
             self.trial.restarts_k3s |= self.applied.restarts;
             self.trial.observe(seen, may_blame_change)
         } else {
-            Default::default()
+            (Progress::Applied, String::new())
         };
         if self.trial.restarts_k3s && !self.applied.restarts {
-            let applied = Applied { restarts: true, ..self.applied.clone() };
-            store.save_applied(&applied)?;
-            self.applied = applied;
+            self.save_applied(store, Applied { restarts: true, ..self.applied.clone() })?;
         }
         if progress == Progress::Applied && self.is_applying_change() {
-            let applied = Applied { done: true, ..self.applied.clone() };
-            store.save_applied(&applied)?;
-            self.applied = applied;
+            self.save_applied(store, Applied { done: true, ..self.applied.clone() })?;
         }
         self.claim.progress = progress;
         if self.claim.refuses.is_none() {
             self.claim.cause = cause;
         }
+
+        let is_repair = self.urgent_restart.observe(seen) && self.may_repair(seen);
         // After an undo, a broken machine restarts at once: it may have started with the settings that failed, and
         // would never get a turn while it is down.
         let is_undone = self.applied.since.as_ref().is_some_and(|since| since.stage == Stage::Undone);
-        let is_repair = self.urgent_restart.is_due(seen) && self.may_repair(seen);
         let is_down_after_undo = is_undone && !progress::is_working(seen);
         self.must_restart_now = progress == Progress::Waiting && (is_repair || is_down_after_undo);
         Ok(())

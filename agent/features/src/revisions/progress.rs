@@ -81,13 +81,15 @@ impl RevisionTrial {
         Self { is_needless: true, ..Self::default() }
     }
 
-    /// Returns the progress, and the cause if that is `Failed`. Only a machine that worked before the change can fail.
-    pub fn observe(&mut self, seen: View<'_>, worked_before: bool) -> (Progress, String) {
+    /// Advances the trial. Returns the progress, and the cause if that is `Failed`. The trial can fail only with
+    /// `may_blame_change`, which says that this machine did not have the fault before the change.
+    pub fn observe(&mut self, seen: View<'_>, may_blame_change: bool) -> (Progress, String) {
         let restart = seen.restart;
-        let Data::Member { role, .. } = seen.record.data else { return Default::default() };
-        if worked_before && let Some(cause) = &restart.settings.failure_cause {
+        let Data::Member { role, .. } = seen.record.data else { return (Progress::Applied, String::new()) };
+        if may_blame_change && let Some(cause) = &restart.settings.failure_cause {
             return (Progress::Failed, cause.clone());
         }
+
         let cannot_be_judged = seen.k3s.stopped_by_hand || !has_enough_servers_for_trial(seen, role);
         let must_restart = !restart.changed_settings.is_empty() || must_assume_settings_changed(seen);
         // Reset the trial: it begins only once k3s has restarted, and enough servers are up for k3s to be healthy.
@@ -96,8 +98,9 @@ impl RevisionTrial {
             let waits = must_restart || seen.k3s.stopped_by_hand;
             return (if waits { Progress::Waiting } else { Progress::Trying }, String::new());
         }
+
         let trial_age = seen.age(*self.began_at.get_or_insert(seen.now));
-        if worked_before && let Some(unhealthy) = &restart.health.unhealthy {
+        if may_blame_change && let Some(unhealthy) = &restart.health.unhealthy {
             self.healthy_since = None;
             let (limit, cause) = limit_and_cause(seen, &unhealthy.cause);
             return if trial_age >= limit {
@@ -106,6 +109,7 @@ impl RevisionTrial {
                 (Progress::Trying, String::new())
             };
         }
+
         let healthy_for = seen.age(*self.healthy_since.get_or_insert(seen.now));
         let is_proven = if self.restarts_k3s {
             healthy_for >= PROVEN_AFTER
@@ -131,10 +135,14 @@ pub fn list_differing_parameters(seen: View<'_>, claim: &Claim) -> Vec<String> {
     keys.filter(|key| *key != "founders" && ours.get(*key) != theirs.get(*key)).cloned().collect()
 }
 
-/// Whether a change of the settings should be making progress. It should not if this machine has refused it, that
-/// is, if the stamp that it `refuses` is newer than the stamp that it has.
+/// Whether this machine waits for a newer copy, or for the end of a change that is not paused.
 pub fn is_change_pending(seen: View<'_>) -> bool {
-    let Some(own) = own_revision(seen).filter(|own| own.refuses <= own.stamp) else { return false };
+    let Some(own) = own_revision(seen) else { return false };
+    let has_refused_newer_copy = own.refuses > own.stamp;
+    if has_refused_newer_copy {
+        return false;
+    }
+
     let is_rolling = own.stamp.as_ref().is_some_and(|stamp| stamp.stage == Stage::Rolling);
     (is_rolling && !seen.core.is_paused()) || explain_missing_settings(seen).is_some()
 }
@@ -147,7 +155,8 @@ pub fn describe_stall(warning: &Why) -> Why {
 pub fn warning(seen: View<'_>) -> Option<Why> {
     let stamp = own_revision(seen)?.stamp.as_ref();
     if let Some(why) = explain_missing_settings(seen) {
-        return (seen.record.data != Data::None).then_some(why);
+        // A new machine needs no warning, because it already reports this as the reason why it does not join.
+        return if seen.record.data == Data::None { None } else { Some(why) };
     }
     if let Some(stamp) = stamp.filter(|stamp| stamp.stage == Stage::Rolling) {
         let detail = format!("revision {} of the cluster's settings is being rolled out", stamp.number);
@@ -157,6 +166,7 @@ pub fn warning(seen: View<'_>) -> Option<Why> {
     ignored::report(seen).or_else(|| report_difference(seen, stamp))
 }
 
+/// Reports a peer that has applied the same revision as this server, and still differs in a shared setting.
 fn report_difference(seen: View<'_>, stamp: Option<&Stamp>) -> Option<Why> {
     let is_settled = |revision: &RevisionClaim| {
         revision.overrides.is_empty()

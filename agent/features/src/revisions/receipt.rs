@@ -91,9 +91,9 @@ impl Snapshot<'_> {
     /// With `until_begun`, the order is done as soon as this server has saved the change.
     pub fn derive_receipt(&self, until_begun: bool) -> Receipt {
         match self.find_saved() {
-            Err(state) => self.answer(*state, Vec::new()),
-            Ok(_) if until_begun => self.answer(State::Done, Vec::new()),
-            Ok(saved) => self.derive_rollout_receipt(saved),
+            None => self.answer(self.explain_unsaved(), Vec::new()),
+            Some(_) if until_begun => self.answer(State::Done, Vec::new()),
+            Some(saved) => self.derive_rollout_receipt(saved),
         }
     }
 
@@ -101,46 +101,61 @@ impl Snapshot<'_> {
         Receipt { id: OrderId::new(OrderKind::Revision, self.submitted.stamp.number), state, steps }
     }
 
-    /// The saved copy if it is the submitted one, at any later stage. Otherwise the order's state as the error.
-    fn find_saved(&self) -> Result<&Revisions, Box<State>> {
+    /// The saved copy, if it is the submitted one at the same or a later stage.
+    fn find_saved(&self) -> Option<&Revisions> {
         let Revisions { stamp, after, .. } = self.submitted;
-        let own_claim = self.overview.machines.first().and_then(|this_server| this_server.revision.as_ref());
+        let saved = self.saved.as_ref().filter(|saved| saved.stamp >= *stamp)?;
 
-        let state = if let Some(saved) = self.saved.as_ref().filter(|saved| saved.stamp >= *stamp) {
-            let differs_only_in_stage = saved.stamp.at(stamp.stage) == *stamp;
-            // Once a change has ended, an import of settings can alter its stamp at once. Then only the number matches.
-            let has_ended = saved.stamp.number == stamp.number && saved.stamp.stage > Stage::Rolling;
-            let is_submitted_change = differs_only_in_stage || (has_ended && stamp.stage == Stage::Rolling);
-            // Compare the new settings (`after`) too, because two commands on one server may have the same stamp.
-            if is_submitted_change && saved.after == *after {
-                return Ok(saved);
-            }
+        let differs_only_in_stage = saved.stamp.at(stamp.stage) == *stamp;
+        // Once a change has ended, an import of settings can alter its stamp at once. Then only the number matches.
+        let has_ended = saved.stamp.number == stamp.number && saved.stamp.stage > Stage::Rolling;
+        let is_submitted_change = differs_only_in_stage || (has_ended && stamp.stage == Stage::Rolling);
+        // Compare the new settings (`after`) too, because two commands on one server may have the same stamp.
+        (is_submitted_change && saved.after == *after).then_some(saved)
+    }
+
+    /// The state of the order if the submitted copy is not the saved one.
+    fn explain_unsaved(&self) -> State {
+        let stamp = &self.submitted.stamp;
+        if let Some(saved) = &self.saved
+            && saved.stamp >= *stamp
+        {
             let detail = format!("another change was made on {}, and that one counts", saved.stamp.by);
-            State::Refused(Blocker::new(Cause::Cancelled, detail).with_advice("see muster config history"))
-        } else if let Some(blocker) = self.find_refusal().cloned() {
-            if self.is_postponed() {
+            let blocker = Blocker::new(Cause::Cancelled, detail).with_advice("see muster config history");
+            return State::Refused(blocker);
+        }
+
+        if let Some(blocker) = self.find_refusal().cloned() {
+            return if self.is_postponed() {
                 State::Waiting(blocker.with_advice("it begins when that is over. Keep this command running"))
             } else {
                 State::Refused(blocker)
-            }
-        } else if let Some(claim) = own_claim.filter(|claim| claim.refuses.as_ref() == Some(stamp)) {
-            State::Refused(describe_objection(&self.status.node.name, claim))
-        } else {
-            let undelivered = Blocker::new(Cause::Undelivered, "Muster has not read the request");
-            State::Waiting(find_parked_blocker(self.status).unwrap_or(undelivered))
-        };
-        Err(Box::new(state))
+            };
+        }
+
+        if let Some(this_server) = self.overview.machines.first()
+            && let Some(claim) = &this_server.revision
+            && claim.refuses.as_ref() == Some(stamp)
+        {
+            return State::Refused(describe_objection(&self.status.node.name, claim));
+        }
+
+        let undelivered = Blocker::new(Cause::Undelivered, "Muster has not read the request");
+        State::Waiting(find_parked_blocker(self.status).unwrap_or(undelivered))
     }
 
     /// The receipt of a proposal, which is done when every machine has checked and accepted the change.
     pub fn derive_vote_receipt(&self) -> Receipt {
-        if let Err(state) = self.find_saved() {
-            return self.answer(*state, Vec::new());
+        if self.find_saved().is_none() {
+            return self.answer(self.explain_unsaved(), Vec::new());
         }
 
+        // The receipt names one of the machines whose vote is missing.
+        let mut pending = self.overview.awaited.first();
         // An overview without machines means that even this server has not answered yet.
-        let this_server = self.overview.machines.is_empty().then_some(&self.status.node.name);
-        let mut pending = self.overview.awaited.first().or(this_server);
+        if pending.is_none() && self.overview.machines.is_empty() {
+            pending = Some(&self.status.node.name);
+        }
         for Machine { name, revision, .. } in &self.overview.machines {
             let Some(claim) = revision else { continue };
             match Vote::of(claim, &self.submitted.stamp) {
@@ -152,9 +167,13 @@ impl Snapshot<'_> {
             }
         }
 
-        let blocker =
-            pending.map(|name| blame_machine(Cause::Undelivered, name, "has not checked the change"));
-        self.answer(blocker.map_or(State::Done, State::Waiting), Vec::new())
+        let state = match pending {
+            Some(name) => {
+                State::Waiting(blame_machine(Cause::Undelivered, name, "has not checked the change"))
+            }
+            None => State::Done,
+        };
+        self.answer(state, Vec::new())
     }
 
     fn derive_rollout_receipt(&self, saved: &Revisions) -> Receipt {
@@ -178,14 +197,13 @@ impl Snapshot<'_> {
                 State::Done
             }
             (Stage::Undone, Some(Failure { machine, cause })) if !is_rollback_requested => {
-                let blocker = |verb| {
-                    Blocker::new(Cause::Failed, format!("Revision {number} {verb} back. {machine}: {cause}"))
-                        .on_machine(machine)
-                };
+                let blame = |detail: String| Blocker::new(Cause::Failed, detail).on_machine(machine);
                 if have_all_finished {
-                    State::Refused(blocker("was taken"))
+                    State::Refused(blame(format!("Revision {number} was taken back. {machine}: {cause}")))
                 } else {
-                    State::Waiting(blocker("is being rolled"))
+                    State::Waiting(blame(format!(
+                        "Revision {number} is being rolled back. {machine}: {cause}"
+                    )))
                 }
             }
             (Stage::Undone, _) if have_all_finished => State::Done,
@@ -194,6 +212,7 @@ impl Snapshot<'_> {
         self.answer(state, steps)
     }
 
+    /// What the rollout waits for. `None` while a machine is at work on the change.
     fn find_blocker(&self) -> Option<Blocker> {
         if self.status.phase == Phase::Parked {
             return find_parked_blocker(self.status);
@@ -212,10 +231,14 @@ impl Snapshot<'_> {
             let silent_machine = self.overview.awaited.first()?;
             return Some(blame_machine(Cause::Silent, silent_machine, "has not reported yet"));
         };
-        let own_wait = self.status.why.iter().find(|why| why.rule == Rule::K3sSettingsChanged);
-        let blocker =
-            find_cluster_blocker(self.status).or_else(|| Some(Blocker::from_reason(Cause::Turn, own_wait?)));
-        blocker.or_else(|| Some(blame_machine(Cause::Turn, &waiting.name, "waits for its turn")))
+        if let Some(blocker) = find_cluster_blocker(self.status) {
+            return Some(blocker);
+        }
+        // If this server is among those that wait for their turn, its status has the reason.
+        Some(match self.status.why.iter().find(|why| why.rule == Rule::K3sSettingsChanged) {
+            Some(own_wait) => Blocker::from_reason(Cause::Turn, own_wait),
+            None => blame_machine(Cause::Turn, &waiting.name, "waits for its turn"),
+        })
     }
 }
 

@@ -98,7 +98,8 @@ pub fn list_awaited<'a>(seen: View<'a>, copy: &'a Revisions) -> BTreeSet<&'a str
             seen.heard().filter(|claim| has_copy(claim) && seen.record.voters.contains_key(&claim.name));
         awaited.extend(voters.map(|claim| &*claim.name));
     } else if seen.core.running_for() >= ALL_HEARD_WITHIN {
-        // A change that is not rolling waits only just after Muster's start, for live machines not yet heard.
+        // A change that is not rolling waits only for live machines that Muster has not heard since its start. By now
+        // it has heard them all.
         return BTreeSet::new();
     }
 
@@ -109,9 +110,8 @@ pub fn list_awaited<'a>(seen: View<'a>, copy: &'a Revisions) -> BTreeSet<&'a str
         // A claim from before the previous change may be from an earlier machine of the same name, so it is ignored.
         let has_left =
             is_leaving_or_out && stamp(claim).is_some_and(|theirs| theirs.number + 1 >= copy.stamp.number);
-        let is_silent_mid_change = is_rolling && !is_live;
-        let has_finished = has_applied || has_left;
-        if !is_silent_mid_change || has_finished {
+        let is_awaited = is_rolling && !is_live && !has_applied && !has_left;
+        if !is_awaited {
             awaited.remove(&*claim.name);
         }
     }
@@ -126,8 +126,8 @@ pub struct Rollout {
 }
 
 impl Rollout {
-    /// The result of the change that is rolling, once this server can tell.
-    pub fn find_result(
+    /// Updates the timers, and returns the result of the change that is rolling, once this server can tell.
+    pub fn observe(
         &mut self,
         seen: View<'_>,
         own_claim: &RevisionClaim,
@@ -144,7 +144,9 @@ impl Rollout {
             if has_failed || claim.refuses.as_ref() == Some(&copy.stamp) {
                 return Some(Err(Failure { machine: name.to_owned(), cause: brief(&claim.cause) }));
             }
-            is_done &= has_copy && claim.progress == Progress::Applied;
+            if !has_copy || claim.progress != Progress::Applied {
+                is_done = false;
+            }
         }
 
         // If this server is the one that is cut off, it must not blame the others, so it keeps resetting their timers.
@@ -160,8 +162,11 @@ impl Rollout {
             }
             // An unreachable machine delays an undo but never fails it, because that would bring the bad settings
             // back. The machine gets the undo when it returns.
-            is_done &= copy.is_undo && silence >= ALL_HEARD_WITHIN;
+            let may_skip_machine = copy.is_undo && silence >= ALL_HEARD_WITHIN;
+            if !may_skip_machine {
+                is_done = false;
+            }
         }
-        is_done.then_some(Ok(()))
+        if is_done { Some(Ok(())) } else { None }
     }
 }

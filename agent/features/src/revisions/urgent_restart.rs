@@ -28,8 +28,8 @@ pub struct UrgentRestart {
 }
 
 impl UrgentRestart {
-    /// Whether k3s restarts now, without a turn.
-    pub fn is_due(&mut self, seen: View<'_>) -> bool {
+    /// Tracks how long k3s has been broken, and returns whether it must restart now, without a turn.
+    pub fn observe(&mut self, seen: View<'_>) -> bool {
         if !is_broken(seen) {
             self.broken_since = None;
             return false;

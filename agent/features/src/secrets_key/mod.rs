@@ -79,7 +79,7 @@ impl Feature for SecretsKey {
     }
 
     fn find_due(seen: View<'_, Self>, role: Role) -> Option<Due<KeysStep>> {
-        find_due_action(seen, role)
+        if role == Role::Server { find_due_action(seen) } else { None }
     }
 
     fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
@@ -156,13 +156,16 @@ fn queue_state_of(claim: &KeysClaim) -> QueueState {
 /// over from another, so it also compares the keys that the other servers' Nodes show.
 fn keys_are_behind(seen: View<'_, SecretsKey>) -> bool {
     let Some(own) = &seen.own.keys.on_disk else { return false };
-    let keys_of_coordinators =
+    let mut keys_of_coordinators =
         seen.other_servers().filter_map(|claim| claim.restart.keys.as_ref()?.loaded.as_ref());
+    if keys_of_coordinators.any(|theirs| own.is_behind(theirs)) {
+        return true;
+    }
+
     let is_coordinator = seen.own.request.is_some();
-    let nodes = if is_coordinator { seen.nodes.yes() } else { None };
-    let other_nodes = nodes.into_iter().flatten().filter(|node| node.name != seen.node.name);
-    let keys_on_nodes = other_nodes.filter_map(|node| node.keys.as_ref());
-    keys_of_coordinators.chain(keys_on_nodes).any(|theirs| own.is_behind(theirs))
+    let Some(nodes) = seen.nodes.yes() else { return false };
+    let other_nodes = nodes.iter().filter(|node| node.name != seen.node.name);
+    is_coordinator && other_nodes.filter_map(|node| node.keys.as_ref()).any(|theirs| own.is_behind(theirs))
 }
 
 /// Whether every server has the new key, and no other one.
@@ -192,11 +195,17 @@ fn find_first_key_wait(seen: View<'_, SecretsKey>, state: &KeyState) -> Option<C
     if let Some(obstacle) = seen.own.keys.obstacle {
         return Some(obstacle.into());
     }
-    let too_few_servers = "with fewer than three servers, the API is down during each restart. To begin: muster secrets rotate --yes";
     // Only a fresh start waits for the other servers. A coordinator that takes over restarts those that are behind.
-    let wait_for_server = if state.is_start() { describe_straggler(seen, state) } else { None };
-    wait_for_server
-        .or_else(|| restart_stops_api(voters(seen.core.members()).count()).then(|| too_few_servers.into()))
+    if state.is_start()
+        && let Some(straggler) = describe_straggler(seen, state)
+    {
+        return Some(straggler);
+    }
+    if restart_stops_api(voters(seen.core.members()).count()) {
+        let too_few_servers = "with fewer than three servers, the API is down during each restart. To begin: muster secrets rotate --yes";
+        return Some(too_few_servers.into());
+    }
+    None
 }
 
 /// The request that makes the healer the coordinator for a cluster's first key, to begin that change or to resume it.
@@ -268,14 +277,19 @@ fn find_key_hazard(seen: View<'_, SecretsKey>) -> Known<Why> {
         return Known::Unknown(unread.clone());
     }
 
-    match (keys_differ(seen), seen.nodes) {
-        (Some(why), _) => Known::Yes(why),
-        (None, Known::Unknown(unread)) if seen.own.keys.may_have_keys() => Known::Unknown(unread.clone()),
-        _ if find_server_with_unrelated_keys(seen).is_some() => {
-            Known::unknown("the keys of the other servers", "their Nodes may be out of date")
-        }
-        _ => Known::Absent,
+    if let Some(why) = keys_differ(seen) {
+        return Known::Yes(why);
     }
+    if let Known::Unknown(unread) = seen.nodes
+        && seen.own.keys.may_have_keys()
+    {
+        return Known::Unknown(unread.clone());
+    }
+    // The keys differ, but not for `ANNOTATION_DELAY` yet.
+    if find_server_with_unrelated_keys(seen).is_some() {
+        return Known::unknown("the keys of the other servers", "their Nodes may be out of date");
+    }
+    Known::Absent
 }
 
 /// Describes the first server that may not use the keys `state` yet. `None` if every server is certain to.
@@ -284,87 +298,88 @@ fn describe_straggler(seen: View<'_, SecretsKey>, state: &KeyState) -> Option<Co
         return Some("waits until the servers are listed".into());
     };
     let keys_of = |name: &str| seen.find_node(name)?.keys.as_ref();
-    if let Some(member) =
-        members.iter().find(|member| keys_of(&member.node).is_some_and(|keys| keys.next_step().is_none()))
-    {
-        let name = &member.node;
-        return Some(
-            format!("k3s on {name} rewrites all Secrets. If this lasts, look for SecretsUpdateError in kubectl get events").into(),
+    let servers = || members.iter().map(|member| &member.node);
+
+    let is_rewriting = |name: &str| keys_of(name).is_some_and(|keys| keys.next_step().is_none());
+    if let Some(name) = servers().find(|name| is_rewriting(name)) {
+        let wait = format!(
+            "k3s on {name} rewrites all Secrets. If this lasts, look for SecretsUpdateError in kubectl get events"
         );
+        return Some(wait.into());
     }
-    if let Some(member) = members.iter().find(|member| keys_of(&member.node).is_none()) {
-        let name = &member.node;
-        return Some(
-            format!("waits until k3s on {name} runs with secrets-encryption. Every server needs the setting")
-                .into(),
-        );
+    if let Some(name) = servers().find(|name| keys_of(name).is_none()) {
+        let wait =
+            format!("waits until k3s on {name} runs with secrets-encryption. Every server needs the setting");
+        return Some(wait.into());
     }
-    // Two servers cannot be judged by their Nodes: a coordinator's Node shows a step before its k3s has restarted,
+
+    let differing_servers = servers().filter(|name| keys_of(name) != Some(state));
+    // Some servers cannot be judged by their Nodes. A coordinator's Node shows a step before its k3s has restarted,
     // and a joining server has keys before it has a Node.
     let uncertain_servers = seen.other_servers().filter(|claim| {
         let coordinates_other_keys =
             claim.restart.keys.as_ref().is_some_and(|keys| keys.loaded.as_ref() != Some(state));
         coordinates_other_keys || claim.phase == Phase::Joining
     });
-    let differing_servers =
-        members.iter().map(|member| &member.node).filter(|name| keys_of(name) != Some(state));
     if let Some(name) = differing_servers.chain(uncertain_servers.map(|claim| &claim.name)).next() {
-        return Some(
-            format!("waits until k3s on {name} has restarted. If this lasts, see muster why there").into(),
-        );
+        let wait = format!("waits until k3s on {name} has restarted. If this lasts, see muster why there");
+        return Some(wait.into());
     }
+
     // Before a step, k3s also compares the keys on the Nodes of former servers.
-    let former = nodes.iter().filter(|node| node.server && !has_member(members, &node.name));
-    let name = &former.into_iter().find(|node| node.keys.as_ref().is_some_and(|keys| keys != state))?.name;
-    Some(
-        format!(
+    let mut former_servers = nodes.iter().filter(|node| node.server && !has_member(members, &node.name));
+    if let Some(node) = former_servers.find(|node| node.keys.as_ref().is_some_and(|keys| keys != state)) {
+        let name = &node.name;
+        let wait = format!(
             "waits for {name}, a former server. Start it. Only if it is destroyed: kubectl delete node {name}"
-        )
-        .into(),
-    )
+        );
+        return Some(wait.into());
+    }
+    None
 }
 
 /// What the rotation needs next on this server: a restart that loads keys, or k3s's next step. A `hold` is the
 /// reason why that must wait.
-fn find_due_action(seen: View<'_, SecretsKey>, role: Role) -> Option<Due<KeysStep>> {
-    let restart = seen.restart;
-    if role != Role::Server {
-        return None;
-    }
-    let state = seen.own.keys.on_disk.as_ref()?;
-    // Without a `step`, the action is a restart of k3s.
-    let due = |detail: &str, hold, step: Option<KeyStep>| Due {
-        operation: if step.is_some() { Operation::RotateKey } else { Operation::LoadKey },
-        rule: Rule::SecretsKeyChanging,
-        detail: detail.to_owned(),
-        fix: if step.is_some() { "k3s takes the next step" } else { "k3s restarts; pods keep running" },
-        hold,
-        required_servers: RequiredServers::All,
-        act: step.map(KeysStep::Change),
-    };
+fn find_due_action(seen: View<'_, SecretsKey>) -> Option<Due<KeysStep>> {
+    let keys = &seen.own.keys;
+    let state = keys.on_disk.as_ref()?;
+
     if let Some(since) = seen.own.since.keys_behind {
-        let has_restarted = restart.restarted_at.is_some_and(|at| at > since);
-        let restart_did_not_help = "k3s has restarted, and still has the old ones. See journalctl -u k3s, then: systemctl restart k3s";
-        let lacks_setting = seen.own.keys.count == Known::Yes(0) && !seen.own.keys.is_encryption_wanted;
+        let lacks_setting = keys.count == Known::Yes(0) && !keys.is_encryption_wanted;
+        let has_restarted = seen.restart.restarted_at.is_some_and(|at| at > since);
         let hold = if lacks_setting {
             Some("set secrets-encryption on this server, too")
+        } else if has_restarted {
+            Some(
+                "k3s has restarted, and still has the old ones. See journalctl -u k3s, then: systemctl restart k3s",
+            )
         } else {
-            has_restarted.then_some(restart_did_not_help)
+            None
         };
-        return Some(due("another server has newer keys for Secrets", hold.map(Cow::Borrowed), None));
+        return Some(due_restart("another server has newer keys for Secrets", hold.map(Cow::Borrowed)));
     }
+
+    // This restart is always held. It only makes the status show why the change has not begun.
     if keys_awaiting_coordinator(seen).is_some() {
         let hold = find_first_key_wait(seen, state).unwrap_or("a server begins it in a moment".into());
-        return Some(due("secrets-encryption is set, and Secrets are not encrypted yet", Some(hold), None));
+        return Some(due_restart("secrets-encryption is set, and Secrets are not encrypted yet", Some(hold)));
     }
+
     let request = seen.own.request.as_ref()?;
+    find_coordinator_action(seen, request, state)
+}
+
+/// The coordinator restarts to load its keys, waits until all servers have them, and then takes the next step.
+fn find_coordinator_action(
+    seen: View<'_, SecretsKey>,
+    request: &KeysRequest,
+    state: &KeyState,
+) -> Option<Due<KeysStep>> {
     if seen.own.since.rewriting.is_some_and(|since| seen.age(since) >= REWRITE_TIMEOUT) {
-        return Some(due(
-            "k3s has not finished rewriting the Secrets, and must begin again",
-            wait_after_restart(seen.shared()),
-            None,
-        ));
+        let detail = "k3s has not finished rewriting the Secrets, and must begin again";
+        return Some(due_restart(detail, wait_after_restart(seen.shared())));
     }
+
     let is_finished = state.is_finished_since(&request.from);
     let detail = match state.next_step() {
         _ if is_finished => "step 3 of 3: every Secret has the new key, and the servers drop any other",
@@ -372,6 +387,7 @@ fn find_due_action(seen: View<'_, SecretsKey>, role: Role) -> Option<Due<KeysSte
         _ => "step 1 of 3: the servers get a new key for Secrets",
     };
     if find_loaded_keys(seen, request).is_none() {
+        let restart = seen.restart;
         let hold = if restart.files_changed_at.is_some_and(|at| seen.age(at) < SAVE_DELAY) {
             Some("k3s saves the keys".into())
         } else if restart.restarted_at > restart.files_changed_at {
@@ -380,12 +396,36 @@ fn find_due_action(seen: View<'_, SecretsKey>, role: Role) -> Option<Due<KeysSte
         } else {
             None
         };
-        return Some(due(detail, hold, None));
+        return Some(due_restart(detail, hold));
     }
-    match (describe_straggler(seen, state), state.next_step()) {
-        (None, Some(_)) if is_finished => None,
-        (None, None) => Some(due(detail, Some("see: k3s secrets-encrypt status".into()), None)),
-        (hold, step) => Some(due(detail, hold.or(seen.own.keys.obstacle.map(Cow::Borrowed)), step)),
+
+    let straggler = describe_straggler(seen, state);
+    // There is no next step while k3s rewrites the Secrets, or in a stage that Muster does not know.
+    let Some(step) = state.next_step() else {
+        let hold = straggler.unwrap_or("see: k3s secrets-encrypt status".into());
+        return Some(due_restart(detail, Some(hold)));
+    };
+    if is_finished && straggler.is_none() {
+        return None;
+    }
+    let hold = straggler.or(seen.own.keys.obstacle.map(Cow::Borrowed));
+    Some(Due {
+        operation: Operation::RotateKey,
+        fix: "k3s takes the next step",
+        act: Some(KeysStep::Change(step)),
+        ..due_restart(detail, hold)
+    })
+}
+
+fn due_restart(detail: &str, hold: Option<Cow<'static, str>>) -> Due<KeysStep> {
+    Due {
+        operation: Operation::LoadKey,
+        rule: Rule::SecretsKeyChanging,
+        detail: detail.to_owned(),
+        fix: "k3s restarts; pods keep running",
+        hold,
+        required_servers: RequiredServers::All,
+        act: None,
     }
 }
 

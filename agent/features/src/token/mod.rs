@@ -106,6 +106,8 @@ impl TokenChange {
 
 /// The gap between the machines' restarts of Muster, so that one machine always holds the floating address.
 const RESTART_SPACING: Duration = Duration::from_secs(15);
+/// The most machines whose restarts a machine waits for.
+const MAX_MACHINES_AHEAD: usize = 9;
 
 type TokenRule = fn(View<'_, Token>, &Settings, &TokenSeen) -> Option<TokenStep>;
 
@@ -166,15 +168,19 @@ fn list_members(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<
         .heard()
         .filter(|claim| claim.is_in_cluster(cluster) && !claim.token.worker)
         .map(|claim| &claim.owner);
-    let is_live = |id: &&NodeId| seen.peers.peers.get(*id).is_some_and(|peer| peer.live);
-    let must_be_live = |id: &&NodeId| next.leaked || next.left_out.contains(*id);
     // The ledger still remembers a machine after it was given a worker token, so workers are filtered out.
-    let is_worker = |id: &&NodeId| seen.peers.peers.get(*id).is_some_and(|peer| peer.claim.token.worker);
-    let recipients = in_gossip
-        .chain(seen.record.peers.keys().filter(|id| !is_worker(id)))
-        .filter(|id| is_live(id) || !must_be_live(id))
-        .filter(|id| !seen.peers.removed.contains(*id));
-    Some(TokenStep::List(recipients.chain([&seen.node.id]).cloned().collect()))
+    let is_worker = |id: &NodeId| seen.peers.peers.get(id).is_some_and(|peer| peer.claim.token.worker);
+    let in_ledger = seen.record.peers.keys().filter(|id| !is_worker(id));
+
+    let mut members = BTreeSet::from([seen.node.id.clone()]);
+    for id in in_gossip.chain(in_ledger) {
+        let is_live = seen.peers.peers.get(id).is_some_and(|peer| peer.live);
+        let may_be_off = !next.leaked && !next.left_out.contains(id);
+        if (is_live || may_be_off) && !seen.peers.removed.contains(id) {
+            members.insert(id.clone());
+        }
+    }
+    Some(TokenStep::List(members))
 }
 
 /// Adds machines that boot during the change, because they may join with the old token and then be shut out.
@@ -226,9 +232,14 @@ fn schedule_restart(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Opt
     if matches!(seen.record.data, Data::None | Data::Joining { .. }) {
         return Some(TokenStep::RestartAfter(Duration::ZERO));
     }
+    if own.is_restart_scheduled {
+        return None;
+    }
+
     let machines_ahead = list_awaited(seen, next).iter().filter(|claim| claim.owner < seen.node.id).count();
-    let wait = RESTART_SPACING * (1 + u32::try_from(machines_ahead.min(9)).unwrap_or_default());
-    (!own.is_restart_scheduled).then_some(TokenStep::RestartAfter(wait))
+    let wait =
+        RESTART_SPACING * (1 + u32::try_from(machines_ahead.min(MAX_MACHINES_AHEAD)).unwrap_or_default());
+    Some(TokenStep::RestartAfter(wait))
 }
 
 /// Requests a token that others have and this machine lacks.
@@ -259,8 +270,7 @@ fn ask_for_worker_token(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) ->
 /// Names the machines that a change waits for.
 pub fn progress(seen: View<'_, Token>) -> Option<Why> {
     let next = seen.own.tokens.as_ref()?.next.as_ref().filter(|next| next.stage != Stage::Done)?;
-    let group = RotationView { sees_enough_servers: true, members: list_awaited(seen, next) };
-    let missing = list_members_behind(next.stage, &next.id, &group);
+    let missing = list_members_behind(next.stage, &next.id, &list_awaited(seen, next));
     let waits = if missing.is_empty() {
         "every machine that answers has it".to_owned()
     } else {
@@ -289,23 +299,26 @@ struct RotationView<'a> {
 
 /// The next stage of the token `id`, or `stage` again if the change must wait.
 fn next_stage(stage: Stage, id: &str, group: &RotationView<'_>) -> Stage {
-    let is_new_token = |claimed: &Option<String>| claimed.as_deref() == Some(id);
-    let uses = |claim: &&Claim| is_new_token(&claim.token.uses);
-    let knows = |claim: &&Claim| is_new_token(&claim.token.knows) || uses(claim);
+    let may_advance = group.sees_enough_servers && list_members_behind(stage, id, &group.members).is_empty();
     match stage {
-        Stage::Known if group.sees_enough_servers && group.members.iter().all(knows) => Stage::Used,
-        Stage::Used if group.sees_enough_servers && group.members.iter().all(uses) => Stage::Done,
+        Stage::Known if may_advance => Stage::Used,
+        Stage::Used if may_advance => Stage::Done,
         _ => stage,
     }
 }
 
-/// Names of the members that have not yet taken the step required for the next stage.
-fn list_members_behind(stage: Stage, id: &str, group: &RotationView<'_>) -> Vec<String> {
-    // A member is behind if it alone would keep the change at its stage.
-    let late = group.members.iter().filter(|claim| {
-        next_stage(stage, id, &RotationView { sees_enough_servers: true, members: vec![claim] }) == stage
-    });
-    if stage == Stage::Done { Vec::new() } else { late.map(|claim| claim.name.clone()).collect() }
+/// Names of the members that have not reached `stage` with the token `id`.
+fn list_members_behind(stage: Stage, id: &str, members: &[&Claim]) -> Vec<String> {
+    let has_reached_stage = |claim: &Claim| {
+        let knows = claim.token.knows.as_deref() == Some(id);
+        let uses = claim.token.uses.as_deref() == Some(id);
+        match stage {
+            Stage::Known => knows || uses,
+            Stage::Used => uses,
+            Stage::Done => true,
+        }
+    };
+    members.iter().filter(|claim| !has_reached_stage(claim)).map(|claim| claim.name.clone()).collect()
 }
 
 /// The machines from which this one accepts a token: those that it knew as servers. An agent keeps no list of

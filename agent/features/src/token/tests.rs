@@ -93,7 +93,7 @@ fn a_machine_that_hears_too_few_takes_no_step_and_names_who_is_late() {
     assert_eq!(next_stage(Stage::Known, NEW, &lonely), Stage::Known);
     let both = RotationView { sees_enough_servers: true, members: vec![&ready, &late] };
     assert_eq!(next_stage(Stage::Known, NEW, &both), Stage::Known);
-    assert_eq!(list_members_behind(Stage::Known, NEW, &both).join(","), late.name);
+    assert_eq!(list_members_behind(Stage::Known, NEW, &both.members).join(","), late.name);
     // A machine with an older Muster reports no tokens, so the change waits for it.
     let older = claim(&id(2), 1, 1);
     assert_eq!(

@@ -19,8 +19,8 @@ const MAX_GREETINGS: u8 = 3;
 /// Intervals without a sign of life after which a member is pinged directly. In a group of forty, a heartbeat
 /// takes two rounds to spread, and at 10% loss one of them is often lost.
 const SUSPECT_INTERVALS: f64 = 1.5;
-/// The same, for a member that two others watch. It matters only if both watchers fail.
-const UNWATCHED_SUSPECT_INTERVALS: u32 = 60;
+/// The same, for a member that two others watch instead of this one. It matters only if both watchers fail.
+const LONG_SUSPECT_INTERVALS: u32 = 60;
 /// Intervals in which a suspect must answer. The chitchat crate's adaptive timeout is not used: after a burst of
 /// rounds it expects heartbeats every few milliseconds, and would treat the following silence as death.
 const ANSWER_INTERVALS: f64 = 1.5;
@@ -84,10 +84,10 @@ impl FailureDetector {
         match self.members.get_mut(id) {
             Some(member) if heartbeat > member.heartbeat => {
                 // A newly seen member is exempt, because `REQUIRED_HEARTBEATS` already guards against an old value.
-                let may_be_old = may_be_old && member.advances >= REQUIRED_HEARTBEATS;
+                let is_sign_of_life = !may_be_old || member.advances < REQUIRED_HEARTBEATS;
                 member.heartbeat = heartbeat;
                 member.advances = member.advances.saturating_add(1);
-                if !may_be_old {
+                if is_sign_of_life {
                     member.record_sign_of_life(now);
                 } else if !member.is_live(now, answer_timeout) {
                     (member.seems_back, member.unanswered_pings) = (true, 0);
@@ -126,9 +126,9 @@ impl FailureDetector {
     }
 
     /// Gives the long timeout to the members that others watch, and the short one to the rest.
-    pub(super) fn set_watched(&mut self, now: Instant, is_watched_by_others: impl Fn(&ChitchatId) -> bool) {
+    pub(super) fn set_timeouts(&mut self, now: Instant, is_watched_by_others: impl Fn(&ChitchatId) -> bool) {
         let short = self.interval.mul_f64(SUSPECT_INTERVALS);
-        let long = self.interval * UNWATCHED_SUSPECT_INTERVALS;
+        let long = self.interval * LONG_SUSPECT_INTERVALS;
         for (id, member) in &mut self.members {
             // A longer timeout starts only with the next sign of life, so that it keeps no dead member alive.
             member.timeout = if is_watched_by_others(id) { long } else { short };
@@ -151,7 +151,7 @@ impl FailureDetector {
         }
     }
 
-    /// Counts a ping, and returns the number since the last sign of life.
+    /// Counts a ping, and returns the number since the last sign of life. An unknown member has `u8::MAX`.
     pub(super) fn count_ping(&mut self, now: Instant, id: &ChitchatId) -> u8 {
         let next_ping_at = now + self.interval / PINGS_PER_INTERVAL;
         self.members.get_mut(id).map_or(u8::MAX, |member| {
@@ -163,12 +163,11 @@ impl FailureDetector {
 
     /// An answer to a ping keeps a live member live. It revives a dead one only if its heartbeat has also advanced.
     pub(super) fn record_answers(&mut self, now: Instant, has_answered: impl Fn(&ChitchatId) -> bool) {
-        let answer_timeout = self.answer_timeout;
-        let is_answer_valid = |member: &MemberState| member.is_live(now, answer_timeout) || member.seems_back;
-        for (_, member) in
-            self.members.iter_mut().filter(|(id, member)| is_answer_valid(member) && has_answered(id))
-        {
-            member.record_sign_of_life(now);
+        for (id, member) in &mut self.members {
+            let does_answer_count = member.is_live(now, self.answer_timeout) || member.seems_back;
+            if does_answer_count && has_answered(id) {
+                member.record_sign_of_life(now);
+            }
         }
     }
 
@@ -299,7 +298,7 @@ mod tests {
         let start = Instant::now();
         let mut detector = FailureDetector::new(SECOND);
         live(&mut detector, start, "left");
-        detector.set_watched(start, |_| true);
+        detector.set_timeouts(start, |_| true);
         let second = start + 2 * SECOND;
         assert_eq!(
             detector.suspects(second).len(),
@@ -380,12 +379,12 @@ mod tests {
         let start = Instant::now();
         let mut detector = FailureDetector::new(SECOND);
         detector.record_heartbeat(start, &id("left"), 1, false);
-        detector.set_watched(start, |_| true);
+        detector.set_timeouts(start, |_| true);
         live(&mut detector, start, "left");
         (4..6).for_each(|heartbeat| detector.record_heartbeat(start, &id("left"), heartbeat, false));
         let later = start + 30 * SECOND;
         assert!(detector.suspects(later).is_empty());
-        detector.set_watched(later, |_| false);
+        detector.set_timeouts(later, |_| false);
         assert!(detector.suspects(later + SECOND).is_empty());
         assert_eq!(detector.suspects(later + 2 * SECOND).len(), 1);
         assert!(!detector.is_live(later + 4 * SECOND, &id("left")));

@@ -55,6 +55,8 @@ const DROP_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Pings to a suspect before it gets a full greeting. A greeting also works between new sessions, and with
 /// agents that know no pings.
 const PINGS_BEFORE_GREETING: u8 = 4;
+/// If there are more suspects than can be pinged at once, this many batches of them are pinged per interval.
+const PING_BATCHES_PER_INTERVAL: u32 = 8;
 /// Versions above this leave no room to increment. Only a hostile member writes them.
 const MAX_VERSION: u64 = u64::MAX / 2;
 
@@ -65,6 +67,14 @@ struct ChitchatSnapshot {
     /// Each as node ID, key and value.
     values: Vec<(Arc<str>, &'static str, String)>,
     has_exhausted_versions: bool,
+}
+
+/// One run of a node. The order prefers a live incarnation, and then the latest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Incarnation {
+    is_live: bool,
+    generation: u64,
+    address: SocketAddr,
 }
 
 struct Driver {
@@ -84,7 +94,7 @@ struct Driver {
     /// For each member, the versions of its claim and its parameters that were last read.
     read_versions: HashMap<ChitchatId, [u64; 2]>,
     known_ids: HashSet<ChitchatId>,
-    live: HashSet<SocketAddr>,
+    live_addresses: HashSet<SocketAddr>,
     ticks: u64,
     reminder_count: u64,
     renewal: SessionRenewal,
@@ -102,11 +112,14 @@ pub(crate) async fn run(
     let mut poll_messages = shared.poll_queue.lock().await;
     // Becomes false when this node switches to polling.
     let mut should_gossip = shared.gossips.subscribe();
-    let transport = SealedTransport { link: Arc::clone(&shared.transport), wire };
+    let transport = SealedTransport { state: Arc::clone(&shared.transport), wire };
     let config = config(&run);
     let own_id = config.chitchat_id.clone();
-    let values = shared.published().map(|published| published.values.map(|(k, v)| (k.to_owned(), v)));
-    let handle = match spawn_chitchat(config, values.into_iter().flatten().collect(), &transport).await {
+    let values = match shared.published() {
+        Some(published) => Vec::from(published.values.map(|(key, value)| (key.to_owned(), value))),
+        None => Vec::new(),
+    };
+    let handle = match spawn_chitchat(config, values, &transport).await {
         Ok(handle) => handle,
         Err(error) => return Ended::NotStarted(error),
     };
@@ -127,7 +140,7 @@ pub(crate) async fn run(
         own_id,
         read_versions: HashMap::new(),
         known_ids: HashSet::new(),
-        live: HashSet::new(),
+        live_addresses: HashSet::new(),
         ticks: 0,
         reminder_count: 0,
         renewal: SessionRenewal::new(system::now(), system::wall_milliseconds()),
@@ -158,8 +171,8 @@ pub(crate) async fn run(
             _ = should_gossip.changed() => Ok(()),
             Some(poll_message) = poll_messages.recv() => {
                 let is_gossiping = true;
-                if let Some(answer) = shared.handle_poll_message(&poll_message, is_gossiping).await {
-                    driver.handle_poll_reply(&poll_message, &answer);
+                if let Some(reply) = shared.handle_poll_message(&poll_message, is_gossiping).await {
+                    driver.handle_poll_reply(&poll_message, &reply);
                 }
                 Ok(())
             }
@@ -244,57 +257,67 @@ impl Driver {
         if snapshot.has_exhausted_versions {
             return Err(Ended::VersionsExhausted);
         }
+
         let shared = Arc::clone(&self.run.shared);
         let mut knowledge = shared.knowledge();
-        let mut news = false;
+        let mut has_news = false;
         for (node, key, value) in &snapshot.values {
             match knowledge.offer(node, key, value) {
-                OfferResult::New => news = true,
+                OfferResult::New => has_news = true,
                 OfferResult::Known => {}
                 OfferResult::Ignored => shared.transport.counters().ignored_claims += 1,
             }
         }
-        // In an idle group a heartbeat spreads slowly, so an advance may be old, and is no sign of life.
-        let may_be_old = self.is_small() && self.idle.was_idle_recently(now);
-        for (id, heartbeat) in &snapshot.heartbeats {
-            let may_be_old = may_be_old && knowledge.has_claim(&id.node_id);
-            self.detector.record_heartbeat(now, id, *heartbeat, may_be_old);
-        }
-        let answered_pings = shared.transport.take_pongs();
-        if !answered_pings.is_empty() {
-            self.detector.record_answers(now, |id| answered_pings.contains(&incarnation_of(id)));
-        }
-        if shared.transport.take_alarm() && self.is_small() {
-            self.detector.suspect_all(now);
-            // Leave the idle state, so that a member whose own path to a peer is broken still gets that peer's
-            // heartbeat through the others.
-            self.idle.disturb(now);
-        }
-        self.detector_due_at = self.detector.next_deadline(now).map(|due| due.max(self.next_pings_at));
+        self.update_detector(now, &snapshot, &knowledge);
+        self.update_live_addresses(now, &snapshot);
         let (live, addresses) = self.judge_liveness(now, &snapshot, &knowledge);
-        let liveness_changed = knowledge.set_live(&live, &addresses);
+        let has_liveness_changed = knowledge.set_live(&live, &addresses);
         drop(knowledge);
-        if news {
+
+        if has_news {
             self.rounds.schedule(now, Duration::from_millis(1 + self.dice.roll() % FORWARD_MS));
         }
         if self.detector.has_strangers() {
             self.rounds.schedule(now, GREETING_INTERVAL);
         }
-        // The view also shows whether members refuse this node's token as retired, so a change of that is news, too.
+
+        // The view also shows whether members refuse this node's token as retired.
         let view = Arc::clone(&shared.view.borrow());
-        if news
-            || liveness_changed
-            || shared.transport.read_refusals() != (view.is_token_retired, view.orphaned_reporter)
-        {
+        let have_refusals_changed =
+            shared.transport.read_refusals() != (view.is_token_retired, view.orphaned_reporter);
+        if has_news || has_liveness_changed || have_refusals_changed {
             self.idle.disturb(now);
             shared.refresh_view();
         }
         Ok(())
     }
 
+    /// Gives the failure detector the new heartbeats, answers to pings and alarms.
+    fn update_detector(&mut self, now: Instant, snapshot: &ChitchatSnapshot, knowledge: &Knowledge) {
+        // In an idle group a heartbeat spreads slowly, so an advance may be old, and is no sign of life.
+        let is_idle_group = self.is_small() && self.idle.was_idle_recently(now);
+        for (id, heartbeat) in &snapshot.heartbeats {
+            let may_be_old = is_idle_group && knowledge.has_claim(&id.node_id);
+            self.detector.record_heartbeat(now, id, *heartbeat, may_be_old);
+        }
+
+        let answered_pings = self.run.shared.transport.take_pongs();
+        if !answered_pings.is_empty() {
+            self.detector.record_answers(now, |id| answered_pings.contains(&incarnation_of(id)));
+        }
+
+        if self.run.shared.transport.take_alarm() && self.is_small() {
+            self.detector.suspect_all(now);
+            // Leave the idle state, so that a member whose own path to a peer is broken still gets that peer's
+            // heartbeat through the others.
+            self.idle.disturb(now);
+        }
+        self.detector_due_at = self.detector.next_deadline(now).map(|due| due.max(self.next_pings_at));
+    }
+
     /// Whether all members can be pinged at once. A larger group is never idle.
     fn is_small(&self) -> bool {
-        self.live.len() <= MAX_CONCURRENT_PINGS
+        self.live_addresses.len() <= MAX_CONCURRENT_PINGS
     }
 
     /// Decides whether the group is idle. If so, this member watches only a few others, and gossips less.
@@ -308,7 +331,7 @@ impl Driver {
             && self.run.shared.knowledge().has_all_claims();
         let is_idle = self.idle.update(now, may_group_idle);
         let watched = choose_watched(incarnation_of(&self.own_id), &live);
-        self.detector.set_watched(now, |id| is_idle && !watched.contains(&incarnation_of(id)));
+        self.detector.set_timeouts(now, |id| is_idle && !watched.contains(&incarnation_of(id)));
         self.run.shared.transport.set_idle(is_idle);
     }
 
@@ -340,45 +363,43 @@ impl Driver {
         snapshot
     }
 
-    /// Determines each node's liveness and address. The address is that of its latest live incarnation, or
-    /// else of its latest.
+    fn update_live_addresses(&mut self, now: Instant, snapshot: &ChitchatSnapshot) {
+        let live_ids = snapshot.heartbeats.iter().filter(|(id, _)| self.detector.is_live(now, id));
+        let mut addresses: HashSet<SocketAddr> = live_ids.map(|(id, _)| id.gossip_advertise_addr).collect();
+        addresses.remove(&self.own_id.gossip_advertise_addr);
+        if addresses != self.live_addresses {
+            self.run.shared.transport.set_live(addresses.clone());
+            self.live_addresses = addresses;
+        }
+    }
+
+    /// Returns the live nodes, and the address of every node. Both come from the node's best [`Incarnation`].
     fn judge_liveness(
-        &mut self,
+        &self,
         now: Instant,
         snapshot: &ChitchatSnapshot,
         knowledge: &Knowledge,
     ) -> (HashSet<NodeId>, BTreeMap<NodeId, SocketAddr>) {
-        // For each node, the highest (is live, generation, address).
-        let mut best: BTreeMap<&str, (bool, u64, SocketAddr)> = BTreeMap::new();
-        let mut live_addresses = HashSet::new();
-        for (id, _) in &snapshot.heartbeats {
-            let is_beating = self.detector.is_live(now, id);
-            let is_this_node = *id.node_id == *self.own_id.node_id;
-            if is_beating && id.gossip_advertise_addr != self.own_id.gossip_advertise_addr {
-                live_addresses.insert(id.gossip_advertise_addr);
-            }
-
+        let mut best_by_node: BTreeMap<&str, Incarnation> = BTreeMap::new();
+        for (id, _) in snapshot.heartbeats.iter().filter(|(id, _)| id.node_id != self.own_id.node_id) {
             // A node that was silent is live again only once this incarnation's claim has been read, because its
             // earlier claim may wrongly say that it is still an etcd voter.
-            let has_claim = self.read_versions.get(id).is_some_and(|[claim, _]| *claim != 0);
-            let is_live = is_beating && (has_claim || knowledge.is_live(&id.node_id));
-            let candidate = (is_live, id.generation_id, id.gossip_advertise_addr);
-            let best_of_node = best.entry(&id.node_id).or_insert(candidate);
-            if !is_this_node && candidate > *best_of_node {
-                *best_of_node = candidate;
-            }
+            let has_claim = self.read_versions.get(id).is_some_and(|[claim_version, _]| *claim_version != 0);
+            let is_live = self.detector.is_live(now, id) && (has_claim || knowledge.is_live(&id.node_id));
+            let incarnation =
+                Incarnation { is_live, generation: id.generation_id, address: id.gossip_advertise_addr };
+            let best = best_by_node.entry(&id.node_id).or_insert(incarnation);
+            *best = incarnation.max(*best);
         }
-        if live_addresses != self.live {
-            self.run.shared.transport.set_live(live_addresses.clone());
-            self.live = live_addresses;
-        }
-        let (mut live, mut addresses) = (HashSet::new(), BTreeMap::new());
-        for (node, (is_live, _, address)) in best {
+
+        let mut live = HashSet::new();
+        let mut addresses = BTreeMap::new();
+        for (node, best) in best_by_node {
             let Ok(node) = node.parse::<NodeId>() else { continue };
-            if is_live {
+            if best.is_live {
                 live.insert(node.clone());
             }
-            addresses.insert(node, address);
+            addresses.insert(node, best.address);
         }
         (live, addresses)
     }
@@ -394,8 +415,8 @@ impl Driver {
         for stranger in &strangers {
             self.detector.record_greeting(stranger);
         }
-        targets.extend(successor(self.own_id.gossip_advertise_addr, &self.live));
-        let others = self.live.difference(&targets).copied().collect();
+        targets.extend(successor(self.own_id.gossip_advertise_addr, &self.live_addresses));
+        let others = self.live_addresses.difference(&targets).copied().collect();
         targets.extend(self.dice.choose(others, FANOUT.saturating_sub(targets.len())));
         for target in targets {
             self.greet(target);
@@ -410,16 +431,19 @@ impl Driver {
         let now = Instant::now();
         let is_idle_group = self.is_small() && self.idle.was_idle_recently(now);
         let mut greeted_count = 0;
-        let mut alarm = false;
+        let mut must_raise_alarm = false;
         let suspects = self.detector.suspects(now);
         if suspects.len() > MAX_CONCURRENT_PINGS {
-            self.next_pings_at = now + self.run.shared.interval / 8;
+            self.next_pings_at = now + self.run.shared.interval / PING_BATCHES_PER_INTERVAL;
         }
         for suspect in self.dice.choose(suspects, MAX_CONCURRENT_PINGS) {
             let address = suspect.gossip_advertise_addr;
             let ping_count = self.detector.count_ping(now, &suspect);
-            alarm |=
-                self.detector.is_live(now, &suspect) && self.idle.record_unanswered_pings(now, ping_count);
+            // A dead member is only pinged to see whether it is back, so its silence raises no alarm.
+            if self.detector.is_live(now, &suspect) && self.idle.record_unanswered_pings(now, ping_count) {
+                must_raise_alarm = true;
+            }
+
             // After the first pings a suspect gets greetings. In an idle group they alternate with pings.
             let ping_suffices =
                 ping_count <= PINGS_BEFORE_GREETING || (is_idle_group && ping_count.is_multiple_of(2));
@@ -433,11 +457,12 @@ impl Driver {
                 self.greet(address);
             }
         }
+
         // The alarm is for idle members, and only a small group idles. Others may see fewer members than this node
         // does, so the limit of `is_small` is doubled.
-        let may_others_be_idle = self.live.len() <= 2 * MAX_CONCURRENT_PINGS;
-        if alarm && may_others_be_idle && self.run.shared.knowledge().has_all_claims() {
-            for address in &self.live {
+        let may_others_be_idle = self.live_addresses.len() <= 2 * MAX_CONCURRENT_PINGS;
+        if must_raise_alarm && may_others_be_idle && self.run.shared.knowledge().has_all_claims() {
+            for address in &self.live_addresses {
                 // A lost alarm is tolerable, because it is sent twice, and by a second watcher, too.
                 let _ = self.run.shared.transport.alarm(*address).await;
             }
@@ -447,15 +472,17 @@ impl Driver {
 
     /// Handles a reply to a poll. If a client sent it, records the client's claim. Then greets the members that it
     /// lists and that are not live here. `quiet` marks a client.
-    fn handle_poll_reply(&self, poll_message: &PollMessage, answer: &PollReply) {
+    fn handle_poll_reply(&self, poll_message: &PollMessage, reply: &PollReply) {
         let shared = &self.run.shared;
-        if answer.quiet
-            && let Some((_, claim)) = answer.values.first()
+        if reply.quiet
+            && let Some((_, claim)) = reply.values.first()
             && shared.clients().record_reply(&shared.cluster, Instant::now(), poll_message, claim)
         {
             shared.refresh_view();
         }
-        for listed in answer.list.iter().filter(|listed| !listed.quiet && !self.live.contains(&listed.at)) {
+        for listed in
+            reply.list.iter().filter(|listed| !listed.quiet && !self.live_addresses.contains(&listed.at))
+        {
             self.greet(listed.at);
         }
     }
@@ -498,7 +525,7 @@ impl Driver {
             self.run.shared.transport.renew_sessions();
             if self.is_small() {
                 // Greet every peer, because a peer accepts no answer from a session that it does not know.
-                self.live.iter().for_each(|address| self.greet(*address));
+                self.live_addresses.iter().for_each(|address| self.greet(*address));
             }
         }
         if self.run.shared.clients().expire_overdue(Instant::now()) {
@@ -508,7 +535,7 @@ impl Driver {
         self.publish().await?;
         self.refresh().await?;
         self.update_idle_state();
-        if self.live.is_empty() {
+        if self.live_addresses.is_empty() {
             self.greet_remembered(FANOUT);
         } else if self.ticks.is_multiple_of(REMIND_TICKS) {
             self.greet_remembered(1);

@@ -84,7 +84,8 @@ struct Throttle {
 }
 
 impl Throttle {
-    fn allows(&mut self, now: Instant, to: SocketAddr) -> bool {
+    /// Whether a greeting may be sent now. If so, it is counted.
+    fn try_greet(&mut self, now: Instant, to: SocketAddr) -> bool {
         if let Some(times) = self.requested_greetings.get_mut(&to) {
             *times -= 1;
             if *times == 0 {
@@ -225,12 +226,12 @@ impl TransportState {
         scope: KeyScope,
     ) -> io::Result<()> {
         let mut datagrams = Vec::new();
-        match (scope, self.worker_sealer()) {
+        let sealed = match (scope, self.worker_sealer()) {
             (KeyScope::Group, _) => self.sealer().seal(self.now(), to, message, &mut datagrams),
             (KeyScope::Workers, Some(mut sealer)) => sealer.seal(self.now(), to, message, &mut datagrams),
             (KeyScope::Workers, None) => return Ok(()),
-        }
-        .map_err(io::Error::other)?;
+        };
+        sealed.map_err(io::Error::other)?;
         for datagram in datagrams {
             self.send(datagram).await?;
         }
@@ -296,7 +297,8 @@ impl TransportState {
     pub(crate) fn read_refusals(&self) -> (bool, Option<IpAddr>) {
         let refusals = lock(&self.refusals);
         let are_all_orphans = refusals.values().all(|is_orphan| *is_orphan);
-        (!refusals.is_empty(), refusals.keys().next().copied().filter(|_| are_all_orphans))
+        let orphaned_reporter = if are_all_orphans { refusals.keys().next().copied() } else { None };
+        (!refusals.is_empty(), orphaned_reporter)
     }
 
     fn record_refusal(&self, from: IpAddr, by_orphan: bool) {
@@ -360,16 +362,16 @@ impl TransportState {
 
 /// Gives chitchat a socket on a wire that is already bound.
 pub(crate) struct SealedTransport {
-    pub(crate) link: Arc<TransportState>,
+    pub(crate) state: Arc<TransportState>,
     pub(crate) wire: Arc<dyn Wire>,
 }
 
 #[async_trait]
 impl Transport for SealedTransport {
     async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        *lock(&self.link.wire) = Some(Arc::downgrade(&self.wire));
+        *lock(&self.state.wire) = Some(Arc::downgrade(&self.wire));
         Ok(Box::new(SealedSocket {
-            link: Arc::clone(&self.link),
+            state: Arc::clone(&self.state),
             wire: Arc::clone(&self.wire),
             outbox: VecDeque::new(),
             buffer: vec![0; MAX_DATAGRAM + 1].into_boxed_slice(),
@@ -379,7 +381,7 @@ impl Transport for SealedTransport {
 }
 
 struct SealedSocket {
-    link: Arc<TransportState>,
+    state: Arc<TransportState>,
     wire: Arc<dyn Wire>,
     /// The sealer's own datagrams, such as replies. They wait here, because `recv`'s future may be dropped any time.
     outbox: VecDeque<Datagram>,
@@ -392,8 +394,8 @@ impl SealedSocket {
     async fn send_and_count(&self, datagram: &Datagram) {
         // A failure, such as a missing route, is only counted, because the next round sends again.
         match self.wire.send_to(&datagram.bytes, datagram.to).await {
-            Ok(()) => self.link.count_sent(datagram),
-            Err(_) => self.link.counters().send_failed += 1,
+            Ok(()) => self.state.count_sent(datagram),
+            Err(_) => self.state.counters().send_failed += 1,
         }
     }
 
@@ -404,46 +406,46 @@ impl SealedSocket {
         }
     }
 
+    /// Opens the datagram in the buffer. Returns it if it is a message for chitchat, and handles all others here.
     fn handle_datagram(&mut self, length: usize, from: SocketAddr) -> Option<ChitchatMessage> {
-        self.link.counters().received_datagrams += 1;
-        self.link.counters().received_bytes += length as u64;
+        self.state.counters().received_datagrams += 1;
+        self.state.counters().received_bytes += length as u64;
         let mut replies = Vec::new();
-        let now = self.link.now();
-        let mut opened = self.link.sealer().open(now, from, &self.buffer[..length], &mut replies);
-        // If the group's key does not fit, try the workers' key. `Partial` then stands for "nothing left to do".
+        let now = self.state.now();
+        let mut opened = self.state.sealer().open(now, from, &self.buffer[..length], &mut replies);
+        let mut scope = KeyScope::Group;
         if opened == Opened::Unreadable
-            && let Some(mut worker_sealer) = self.link.worker_sealer()
+            && let Some(mut worker_sealer) = self.state.worker_sealer()
         {
             opened = worker_sealer.open(now, from, &self.buffer[..length], &mut replies);
-            if let Opened::Message(bytes) = opened {
-                self.link.deliver(from, bytes, KeyScope::Workers);
-                opened = Opened::Partial;
-            }
+            scope = KeyScope::Workers;
         }
-        let room = MAX_OUTBOX.saturating_sub(self.outbox.len());
-        self.outbox.extend(replies.into_iter().take(room));
+        self.enqueue(replies);
+
+        // Workers may not gossip, so a message under their key never reaches chitchat.
+        let is_gossip = |bytes: &[u8]| {
+            scope == KeyScope::Group && !is_poll_message(bytes) && !bytes.starts_with(MAIL_PREFIX)
+        };
         match opened {
-            Opened::Message(bytes) if is_poll_message(&bytes) || bytes.starts_with(MAIL_PREFIX) => {
-                self.link.deliver(from, bytes, KeyScope::Group);
-            }
+            Opened::Message(bytes) if !is_gossip(&bytes) => self.state.deliver(from, bytes, scope),
             Opened::Message(bytes) => match decode(&bytes) {
                 Some(message) => return Some(message),
-                None if has_too_many_members(&bytes) => self.link.counters().dropped_crowded += 1,
-                None => self.link.counters().dropped_undecoded += 1,
+                None if has_too_many_members(&bytes) => self.state.counters().dropped_crowded += 1,
+                None => self.state.counters().dropped_undecoded += 1,
             },
-            Opened::Challenged => self.link.counters().challenged += 1,
-            Opened::Unreadable | Opened::Refused => self.link.counters().dropped_unopened += 1,
-            Opened::Dropped => self.link.counters().dropped_replayed += 1,
-            Opened::Probed => self.link.counters().probed += 1,
+            Opened::Challenged => self.state.counters().challenged += 1,
+            Opened::Unreadable | Opened::Refused => self.state.counters().dropped_unopened += 1,
+            Opened::Dropped => self.state.counters().dropped_replayed += 1,
+            Opened::Probed => self.state.counters().probed += 1,
             // The error is ignored, because there is no receiver while no network scan runs.
-            Opened::PeerFound(address) => drop(self.link.probe_answers.send(address)),
-            Opened::FragmentsRequested => self.link.counters().said_again += 1,
-            Opened::Pong(mark) => self.link.record_pong(mark),
+            Opened::PeerFound(address) => drop(self.state.probe_answers.send(address)),
+            Opened::FragmentsRequested => self.state.counters().said_again += 1,
+            Opened::Pong(mark) => self.state.record_pong(mark),
             Opened::Alarm => {
-                self.link.alarmed.store(true, Ordering::Relaxed);
-                self.link.processed.notify_one();
+                self.state.alarmed.store(true, Ordering::Relaxed);
+                self.state.processed.notify_one();
             }
-            Opened::Retired { by_orphan } => self.link.record_refusal(from.ip().to_canonical(), by_orphan),
+            Opened::Retired { by_orphan } => self.state.record_refusal(from.ip().to_canonical(), by_orphan),
             Opened::Partial | Opened::ChallengeAnswered | Opened::Pinged | Opened::FromSelf => {}
         }
         None
@@ -451,27 +453,31 @@ impl SealedSocket {
 
     fn request_missing_fragments(&mut self) {
         let mut requests = Vec::new();
-        self.link.sealer().request_missing(self.link.now(), &mut requests);
-        if let Some(mut worker_sealer) = self.link.worker_sealer() {
-            worker_sealer.request_missing(self.link.now(), &mut requests);
+        self.state.sealer().request_missing(self.state.now(), &mut requests);
+        if let Some(mut worker_sealer) = self.state.worker_sealer() {
+            worker_sealer.request_missing(self.state.now(), &mut requests);
         }
+        self.enqueue(requests);
+    }
+
+    fn enqueue(&mut self, datagrams: Vec<Datagram>) {
         let room = MAX_OUTBOX.saturating_sub(self.outbox.len());
-        self.outbox.extend(requests.into_iter().take(room));
+        self.outbox.extend(datagrams.into_iter().take(room));
     }
 }
 
 #[async_trait]
 impl Socket for SealedSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        if matches!(message, ChitchatMessage::Syn { .. }) && !self.link.throttle().allows(Instant::now(), to)
-        {
+        let is_greeting = matches!(message, ChitchatMessage::Syn { .. });
+        if is_greeting && !self.state.throttle().try_greet(Instant::now(), to) {
             return Ok(());
         }
         let bytes = message.serialize_to_vec();
         let mut datagrams = Vec::new();
-        let sealed = self.link.sealer().seal(self.link.now(), to, &bytes, &mut datagrams);
+        let sealed = self.state.sealer().seal(self.state.now(), to, &bytes, &mut datagrams);
         if let Err(error) = sealed {
-            self.link.counters().send_failed += 1;
+            self.state.counters().send_failed += 1;
             tracing::debug!(%error, "gossip message not sent");
             return Ok(());
         }
@@ -483,12 +489,12 @@ impl Socket for SealedSocket {
 
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         if std::mem::take(&mut self.has_returned_message) {
-            self.link.processed.notify_one();
+            self.state.processed.notify_one();
         }
         let mut errors = 0;
         loop {
             self.flush().await;
-            let due = self.link.next_fragment_request_at();
+            let due = self.state.next_fragment_request_at();
             let received = tokio::select! {
                 received = self.wire.recv_from(&mut self.buffer) => received,
                 () = sleep_until(due) => {
@@ -541,30 +547,38 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<ChitchatMessage> {
     read.ok().flatten()
 }
 
+// A chitchat message begins with a magic number (2 bytes), the protocol version (1) and one of these types (1).
+const SYN: u8 = 0;
+const SYN_ACK: u8 = 1;
+const ACK: u8 = 2;
+
+// The tags of a message's blocks.
+const END_OF_BLOCKS: u8 = 0;
+const COMPRESSED_BLOCK: u8 = 1;
+
 fn has_too_many_members(bytes: &[u8]) -> bool {
-    // Magic number, protocol version, type; SYN and SYN-ACK continue with the number of members in the
-    // digest.
-    matches!(bytes, [_, _, _, 0 | 1, low, high, ..] if u16::from_le_bytes([*low, *high]) > MAX_GOSSIP_MEMBERS)
+    // These two types continue with the number of members in their digest.
+    let [_, _, _, SYN | SYN_ACK, low, high, ..] = *bytes else { return false };
+    u16::from_le_bytes([low, high]) > MAX_GOSSIP_MEMBERS
 }
 
 /// Counts the compressed blocks of a message without unpacking any; `None` if the message is truncated.
 fn compressed_blocks(bytes: &[u8]) -> Option<usize> {
-    // Byte 3 is the message type. Only SYN-ACK (1), after its digest, and ACK (2) have blocks. Each block has a
-    // tag: 0 ends the list, and 1 means compressed.
-    let (kind, mut rest) = bytes.get(3..)?.split_first()?;
-    match kind {
-        1 => rest = skip_digest(rest)?,
-        2 => {}
+    let (message_type, body) = bytes.get(3..)?.split_first()?;
+    let mut rest = match *message_type {
+        SYN_ACK => skip_digest(body)?,
+        ACK => body,
         _ => return Some(0),
-    }
+    };
     let mut blocks = 0;
     loop {
-        let (tag, after) = rest.split_first()?;
-        if *tag == 0 {
-            return Some(blocks);
+        let (tag, after_tag) = rest.split_first()?;
+        match *tag {
+            END_OF_BLOCKS => return Some(blocks),
+            COMPRESSED_BLOCK => blocks += 1,
+            _ => {}
         }
-        blocks += usize::from(*tag == 1);
-        rest = skip_length_prefixed(after)?;
+        rest = skip_length_prefixed(after_tag)?;
     }
 }
 
@@ -572,14 +586,15 @@ fn compressed_blocks(bytes: &[u8]) -> Option<usize> {
 fn skip_digest(bytes: &[u8]) -> Option<&[u8]> {
     let (members, mut rest) = bytes.split_first_chunk::<2>()?;
     for _ in 0..u16::from_le_bytes(*members) {
-        rest = skip_length_prefixed(rest)?.get(8..)?;
-        let (family, after) = rest.split_first()?;
-        let address = match family {
+        let after_name = skip_length_prefixed(rest)?;
+        let after_generation = after_name.get(size_of::<u64>()..)?;
+        let (ip_version, after_version) = after_generation.split_first()?;
+        let address_length = match ip_version {
             4 => 4,
             6 => 16,
             _ => return None,
         };
-        rest = after.get(address + 2 + 3 * 8..)?;
+        rest = after_version.get(address_length + size_of::<u16>() + 3 * size_of::<u64>()..)?;
     }
     Some(rest)
 }
@@ -612,12 +627,12 @@ mod tests {
         };
         for _ in 0..3 {
             let now = Instant::now();
-            let greetings_in_round = [1, 2, 3].map(|port| throttle.allows(now, address(port)));
+            let greetings_in_round = [1, 2, 3].map(|port| throttle.try_greet(now, address(port)));
             assert_eq!(greetings_in_round, [true, true, false]);
-            assert!(throttle.allows(now, address(99)), "not live");
+            assert!(throttle.try_greet(now, address(99)), "not live");
             throttle.requested_greetings.insert(address(3), 1);
-            assert!(throttle.allows(now, address(3)), "asked for");
-            assert!(!throttle.allows(now, address(3)), "once");
+            assert!(throttle.try_greet(now, address(3)), "asked for");
+            assert!(!throttle.try_greet(now, address(3)), "once");
             tokio::time::advance(Duration::from_secs(1)).await;
         }
         throttle.is_idle = true;
@@ -626,7 +641,7 @@ mod tests {
         for _ in 0..20 {
             let now = Instant::now();
             greetings_in_round +=
-                [1, 2, 3].into_iter().filter(|port| throttle.allows(now, address(*port))).count();
+                [1, 2, 3].into_iter().filter(|port| throttle.try_greet(now, address(*port))).count();
             tokio::time::advance(Duration::from_secs(1)).await;
         }
         assert_eq!(greetings_in_round, 2, "one in ten intervals where nothing happens");

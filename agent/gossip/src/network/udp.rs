@@ -126,6 +126,7 @@ impl UdpWire {
         if reply_sources.len() >= MAX_SENDERS {
             reply_sources.clear();
         }
+        // A multicast address cannot be the source of a reply.
         if !local_ip.is_multicast() {
             reply_sources.insert(from, local_ip);
         }

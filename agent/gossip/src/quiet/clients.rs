@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::messages::{PollRequest, digest_of_value};
 use crate::chitchat::transport::{KeyScope, PollMessage};
+use crate::knowledge::{CLAIM, SignedMember};
 
 const MAX_CLIENTS: usize = 10_000;
 const MAX_SILENT_CLIENTS: usize = 500;
@@ -24,6 +25,17 @@ const GRACE: Duration = Duration::from_secs(15);
 const MAX_PROMPTS: u8 = 3;
 /// How many machines are prompted at a time, so that their polls fit into the queue.
 const PROMPT_BATCH: usize = 128;
+const MAX_LISTED_CLONES: usize = 4;
+/// A client's reply counts as a poll that promises the next one within this many seconds.
+const NEXT_POLL_AFTER_REPLY: u32 = 120;
+
+/// The machine that sent a poll, and the key that it used.
+#[derive(Clone, Copy)]
+pub(crate) struct PollSender<'a> {
+    pub(crate) id: &'a NodeId,
+    pub(crate) address: SocketAddr,
+    pub(crate) key_scope: KeyScope,
+}
 
 struct Client {
     /// If the machine has only the workers' key, the fields reserved for members are removed.
@@ -56,6 +68,7 @@ pub(crate) struct Clients {
     list: BTreeMap<NodeId, Client>,
     /// The cluster's birth certificate. Thousands of claims contain it, so they share this copy.
     certificate: Option<Arc<Certificate>>,
+    /// Whether the list has changed since `expire_overdue` last reported that.
     changed: bool,
 }
 
@@ -65,74 +78,91 @@ impl Clients {
         &mut self,
         cluster: &str,
         now: Instant,
-        (owner, from, key_scope): (&NodeId, SocketAddr, KeyScope),
+        sender: PollSender<'_>,
         poll: &PollRequest,
     ) -> Recognition {
-        if let Some(client) = self.list.get_mut(owner) {
+        if let Some(client) = self.list.get_mut(sender.id) {
             client.prompts_left = 0;
         }
         // A poll under the workers' key may be a replay, so it must not update a live, trusted client. But the machine
         // may have switched to a worker token. Only its claim can show that, so ask for it if the digest is new.
-        if key_scope == KeyScope::Workers
-            && let Some(known) = self.list.get(owner).filter(|known| known.trusted && known.live)
-            && !has_changed_its_token(cluster, owner, poll, known)
+        if sender.key_scope == KeyScope::Workers
+            && let Some(known) = self.list.get(sender.id).filter(|known| known.trusted && known.live)
+            && !has_changed_its_token(cluster, sender.id, poll, known)
         {
             let lacks_claim = poll.claim.is_none() && poll.digest != known.digest;
             return if lacks_claim { Recognition::Unknown } else { Recognition::Known };
         }
+
         let next_poll_in = Duration::from_secs(poll.again.into());
         let silent_after = now + next_poll_in + GRACE;
-        if let Some(value) = &poll.claim
-            && let Some(mut claim) = parse_claim(cluster, owner, value)
+        if let Some(signed_claim) = &poll.claim
+            && let Some(claim) = parse_claim(cluster, sender.id, signed_claim)
         {
-            if !self.list.contains_key(owner) && !self.try_make_room() {
-                // The claim cannot be stored, so do not ask for it again.
-                return Recognition::Known;
-            }
-            if let Some(known) = self.list.get(owner) {
-                let differs = &*known.signed_claim != value.as_str();
-                if differs && claim_version(&known.claim) >= claim_version(&claim) {
-                    return Recognition::Conflicting(Arc::clone(&known.signed_claim));
-                }
-                self.changed |= differs || !known.live;
-            } else {
-                self.changed = true;
-            }
-            let digest = digest_of_value(value);
-            let trusted = key_scope == KeyScope::Group;
-            if !trusted {
-                restrict_to_worker(&mut claim);
-            }
-            let may_set_shared_copy = trusted || self.certificate.is_none();
-            if claim.certificate == self.certificate {
-                // Point to the shared copy, which frees the claim's own.
-                claim.certificate.clone_from(&self.certificate);
-            } else if claim.certificate.is_some() && may_set_shared_copy {
-                self.certificate.clone_from(&claim.certificate);
-            }
-            let client = Client {
-                claim: Arc::new(claim),
-                signed_claim: value.as_str().into(),
-                digest,
-                at: from,
-                silent_after,
-                live: true,
-                trusted,
-                prompts_left: 0,
-            };
-            self.list.insert(owner.clone(), client);
-            return Recognition::Known;
+            return self.store_claim(sender, claim, signed_claim, silent_after);
         }
-        match self.list.get_mut(owner) {
+
+        match self.list.get_mut(sender.id) {
             Some(client) if client.digest == poll.digest => {
-                self.changed |= !client.live || client.at != from;
+                if !client.live || client.at != sender.address {
+                    self.changed = true;
+                }
                 client.silent_after = silent_after;
                 client.live = true;
-                client.at = from;
+                client.at = sender.address;
                 Recognition::Known
             }
             _ => Recognition::Unknown,
         }
+    }
+
+    /// Lists the sender as live with this claim, unless the list is full or has a conflicting claim.
+    fn store_claim(
+        &mut self,
+        sender: PollSender<'_>,
+        mut claim: Claim,
+        signed_claim: &str,
+        silent_after: Instant,
+    ) -> Recognition {
+        if !self.list.contains_key(sender.id) && !self.try_make_room() {
+            // The claim cannot be stored, so do not ask for it again.
+            return Recognition::Known;
+        }
+        let known = self.list.get(sender.id);
+        if let Some(known) = known
+            && &*known.signed_claim != signed_claim
+            && claim_version(&known.claim) >= claim_version(&claim)
+        {
+            return Recognition::Conflicting(Arc::clone(&known.signed_claim));
+        }
+        if known.is_none_or(|known| !known.live || &*known.signed_claim != signed_claim) {
+            self.changed = true;
+        }
+
+        let trusted = sender.key_scope == KeyScope::Group;
+        if !trusted {
+            restrict_to_worker(&mut claim);
+        }
+        let may_set_shared_copy = trusted || self.certificate.is_none();
+        if claim.certificate == self.certificate {
+            // Point to the shared copy, which frees the claim's own.
+            claim.certificate.clone_from(&self.certificate);
+        } else if claim.certificate.is_some() && may_set_shared_copy {
+            self.certificate.clone_from(&claim.certificate);
+        }
+
+        let client = Client {
+            claim: Arc::new(claim),
+            signed_claim: signed_claim.into(),
+            digest: digest_of_value(signed_claim),
+            at: sender.address,
+            silent_after,
+            live: true,
+            trusted,
+            prompts_left: 0,
+        };
+        self.list.insert(sender.id.clone(), client);
+        Recognition::Known
     }
 
     /// Records the claim in a reply to this member's own poll, and returns whether the list changed. A member polls
@@ -144,18 +174,24 @@ impl Clients {
         &(from, _, key_scope): &PollMessage,
         value: &str,
     ) -> bool {
-        let Ok((owner, _)) = signed::verify_signed(cluster, crate::knowledge::CLAIM, value) else {
+        let Ok((owner, _)) = signed::verify_signed(cluster, CLAIM, value) else {
             return false;
         };
         if key_scope == KeyScope::Workers {
             return false;
         }
-        // Treat the reply as a poll that promises the next one within 120 seconds.
-        let poll = PollRequest { claim: Some(value.to_owned()), again: 120, ..PollRequest::default() };
+        let sender = PollSender { id: &owner, address: from, key_scope };
+        let poll = PollRequest {
+            claim: Some(value.to_owned()),
+            again: NEXT_POLL_AFTER_REPLY,
+            ..PollRequest::default()
+        };
+
+        // Clear the flag for a moment, to see whether this reply sets it.
         let had_changed = std::mem::take(&mut self.changed);
-        self.record_poll(cluster, now, (&owner, from, key_scope), &poll);
+        self.record_poll(cluster, now, sender, &poll);
         let has_changed_now = self.changed;
-        self.changed |= had_changed;
+        self.changed = had_changed || has_changed_now;
         has_changed_now
     }
 
@@ -182,7 +218,9 @@ impl Clients {
             return true;
         }
         let silent = self.list.iter().find(|(_, client)| !client.live).map(|(id, _)| id.clone());
-        silent.is_some_and(|id| self.list.remove(&id).is_some())
+        let Some(silent) = silent else { return false };
+        self.list.remove(&silent);
+        true
     }
 
     /// Marks overdue machines as silent, and returns whether anything changed since the last call.
@@ -206,9 +244,8 @@ impl Clients {
         std::mem::take(&mut self.changed)
     }
 
-    /// Up to four signed claims of live machines that may be copies of `owner`, because they share its name, its
-    /// address or an identity hash.
-    pub(crate) fn find_possible_clones(&self, owner: &NodeId) -> Vec<(Arc<str>, SocketAddr)> {
+    /// Live clients that may be copies of `owner`, because they share its name, its address or an identity hash.
+    pub(crate) fn find_possible_clones(&self, owner: &NodeId) -> Vec<SignedMember> {
         let Some(original) = self.list.get(owner).map(|client| &client.claim) else { return Vec::new() };
         let alike = |claim: &Claim| {
             let unused_name = "";
@@ -218,7 +255,13 @@ impl Clients {
         };
         let others =
             self.list.iter().filter(|(id, client)| *id != owner && client.live && alike(&client.claim));
-        others.take(4).map(|(_, client)| (Arc::clone(&client.signed_claim), client.at)).collect()
+        let clones = others.take(MAX_LISTED_CLONES).map(|(_, client)| SignedMember {
+            claim: Arc::clone(&client.claim),
+            value: Arc::clone(&client.signed_claim),
+            address: client.at,
+            polls: true,
+        });
+        clones.collect()
     }
 
     /// The addresses of the live machines whose token allows gossip.
@@ -272,18 +315,25 @@ fn has_changed_its_token(cluster: &str, owner: &NodeId, poll: &PollRequest, know
 
 /// Parses a signed claim, if `owner` signed it, it is about `owner`, and its format (`v`) is known.
 fn parse_claim(cluster: &str, owner: &NodeId, value: &str) -> Option<Claim> {
-    let (signer, text) = signed::verify_signed(cluster, crate::knowledge::CLAIM, value).ok()?;
+    let (signer, text) = signed::verify_signed(cluster, CLAIM, value).ok()?;
     let claim = serde_json::from_str::<Claim>(text).ok()?;
     (signer == *owner && claim.owner == *owner && claim.v == 1).then_some(claim)
 }
 
 /// Removes the fields reserved for members, because the workers' key must not allow a decision or a vote.
 fn restrict_to_worker(claim: &mut Claim) {
-    (claim.register, claim.proposal, claim.annulment, claim.log, claim.restores) =
-        (None, None, None, None, None);
-    (claim.voter, claim.api, claim.permission, claim.backup) = (None, None, PermissionClaim::default(), None);
+    claim.register = None;
+    claim.proposal = None;
+    claim.annulment = None;
+    claim.log = None;
+    claim.restores = None;
+    claim.voter = None;
+    claim.api = None;
+    claim.backup = None;
+    claim.permission = PermissionClaim::default();
     // A worker must not count as a future server, or as a machine that keeps a copy of a backup.
-    (claim.eligible, claim.wants) = (false, WantedRole::Agent);
+    claim.eligible = false;
+    claim.wants = WantedRole::Agent;
     // Otherwise a worker could get a new cluster token by denying that it is a worker.
     claim.token.worker = true;
     if claim.role == Role::Server {
@@ -313,6 +363,10 @@ mod tests {
         ([10, 0, 0, host], 7846).into()
     }
 
+    fn sender(id: &NodeId, address: SocketAddr, key_scope: KeyScope) -> PollSender<'_> {
+        PollSender { id, address, key_scope }
+    }
+
     fn asks(seed: u8, claim: &Claim) -> PollRequest {
         let value = signer(seed).sign("lab", "c", &serde_json::to_string(claim).unwrap());
         PollRequest { n: 1, digest: digest_of_value(&value), claim: Some(value), have: vec![], again: 60 }
@@ -323,7 +377,7 @@ mod tests {
         let (mut clients, id) = (Clients::default(), signer(1).node_id().clone());
         let poll = asks(1, &claim(&id, 1, 1));
         let short = PollRequest { claim: None, ..poll.clone() };
-        let who = (&id, at(1), KeyScope::Workers);
+        let who = sender(&id, at(1), KeyScope::Workers);
         assert_eq!(clients.record_poll("lab", Instant::now(), who, &short), Recognition::Unknown);
         assert_eq!(clients.record_poll("lab", Instant::now(), who, &poll), Recognition::Known);
         assert!(clients.expire_overdue(Instant::now()));
@@ -346,19 +400,19 @@ mod tests {
         let (mut clients, id) = (Clients::default(), signer(1).node_id().clone());
         let later = asks(1, &claim(&id, 2, 5));
         assert_eq!(
-            clients.record_poll("lab", Instant::now(), (&id, at(1), KeyScope::Workers), &later),
+            clients.record_poll("lab", Instant::now(), sender(&id, at(1), KeyScope::Workers), &later),
             Recognition::Known
         );
         let earlier = asks(1, &claim(&id, 2, 4));
         let known = later.claim.as_deref().unwrap().into();
         assert_eq!(
-            clients.record_poll("lab", Instant::now(), (&id, at(2), KeyScope::Workers), &earlier),
+            clients.record_poll("lab", Instant::now(), sender(&id, at(2), KeyScope::Workers), &earlier),
             Recognition::Conflicting(known)
         );
         // No machine can send a claim for another one.
         let other = signer(2).node_id().clone();
         assert_eq!(
-            clients.record_poll("lab", Instant::now(), (&other, at(2), KeyScope::Workers), &later),
+            clients.record_poll("lab", Instant::now(), sender(&other, at(2), KeyScope::Workers), &later),
             Recognition::Unknown
         );
     }
@@ -368,7 +422,12 @@ mod tests {
         for (key_scope, is_worker) in [(KeyScope::Workers, true), (KeyScope::Group, false)] {
             let mut clients = Clients::default();
             let id = signer(1).node_id().clone();
-            clients.record_poll("lab", Instant::now(), (&id, at(1), key_scope), &asks(1, &claim(&id, 1, 1)));
+            clients.record_poll(
+                "lab",
+                Instant::now(),
+                sender(&id, at(1), key_scope),
+                &asks(1, &claim(&id, 1, 1)),
+            );
             assert_eq!(clients.claim(&id).unwrap().token.worker, is_worker);
         }
     }
@@ -379,9 +438,9 @@ mod tests {
         let certified =
             Claim { certificate: Some(muster_core::founding::testing::certificate(1)), ..claim(&id, 1, 1) };
         let poll = asks(1, &certified);
-        clients.record_poll("lab", Instant::now(), (&id, at(1), KeyScope::Group), &poll);
+        clients.record_poll("lab", Instant::now(), sender(&id, at(1), KeyScope::Group), &poll);
         // Its poll is recorded, and replayed under the workers' key from another address.
-        clients.record_poll("lab", Instant::now(), (&id, at(2), KeyScope::Workers), &poll);
+        clients.record_poll("lab", Instant::now(), sender(&id, at(2), KeyScope::Workers), &poll);
         let mut view = PeerView::default();
         clients.add_to_view(&mut view, signer(9).node_id(), &[]);
         let peer = &view.peers[&id];
@@ -391,7 +450,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_machine_with_a_worker_token_in_place_of_the_cluster_token_is_heard_at_once() {
         let (mut clients, id, now) = (Clients::default(), signer(1).node_id().clone(), Instant::now());
-        let (group, workers) = ((&id, at(1), KeyScope::Group), (&id, at(2), KeyScope::Workers));
+        let (group, workers) = (sender(&id, at(1), KeyScope::Group), sender(&id, at(2), KeyScope::Workers));
         let [earlier, known, later] = [1, 2, 3].map(|generation| asks(1, &claim(&id, generation, 1)));
         let shown = |clients: &Clients| {
             let client = &clients.list[&id];

@@ -24,10 +24,10 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The longest back-off after a round without replies. Meanwhile `meet` still polls newly discovered addresses.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// How long a machine that has just started polls without a reply before it gossips.
-const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const FIRST_GOSSIP_FALLBACK: Duration = Duration::from_secs(5);
 /// The same timeout after a member has replied at least once, on top of `IDLE_INTERVAL`. It is jittered, so that only
 /// a few machines start to gossip. Those are then members, which the others can poll.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+const GOSSIP_FALLBACK: Duration = Duration::from_secs(60);
 const MAX_DISCOVERED: usize = 64;
 /// The number of servers that get a new claim at once.
 const NEWS_FANOUT: usize = 5;
@@ -35,6 +35,10 @@ const NEWS_FANOUT: usize = 5;
 const MAX_REPEATS: u8 = 3;
 /// Maximum number of servers in the round robin.
 const MAX_SERVERS: usize = 12;
+/// The shortest time until its next poll that a machine announces, in seconds.
+const MIN_ANNOUNCED_SECONDS: u32 = 10;
+/// The size of a poll's random number.
+const POLL_NUMBER_BITS: u32 = 52;
 
 /// How much of this machine's claim a poll carries.
 #[derive(PartialEq, Eq)]
@@ -43,13 +47,25 @@ enum OwnClaim {
     Digest,
 }
 
+struct OpenPoll {
+    to: SocketAddr,
+    times_out_at: Instant,
+}
+
+/// One run of a server. The generation grows whenever the server restarts.
+#[derive(PartialEq, Eq)]
+struct ServerRun {
+    address: SocketAddr,
+    generation: u64,
+}
+
 struct MemberPoller {
     shared: Arc<GossipState>,
     dice: Dice,
     /// Addresses from discovery and from other quiet machines, newest first.
     discovered: VecDeque<SocketAddr>,
-    /// Polls that await their reply, by their random number: where and when each was sent.
-    open_polls: BTreeMap<u64, (SocketAddr, Instant)>,
+    /// Polls that await their reply, by their random number.
+    open_polls: BTreeMap<u64, OpenPoll>,
     /// The servers whose last poll got no reply, and how often it has been repeated.
     repeats: BTreeMap<SocketAddr, u8>,
     next_poll_at: Instant,
@@ -74,7 +90,7 @@ pub(crate) async fn run(
     let mut should_gossip = shared.gossips.subscribe();
     // Stop answering the members' pings, because this machine is no longer a gossip member.
     shared.transport.sealer().forget_mark();
-    let transport = SealedTransport { link: Arc::clone(&shared.transport), wire };
+    let transport = SealedTransport { state: Arc::clone(&shared.transport), wire };
     let mut socket = match chitchat::transport::Transport::open(&transport, run.listen).await {
         Ok(socket) => socket,
         Err(error) => return Ended::NotStarted(error),
@@ -93,7 +109,7 @@ pub(crate) async fn run(
         interval: BUSY_INTERVAL,
         gossip_fallback_at: Instant::now(),
     };
-    poller.gossip_fallback_at = Instant::now() + poller.jittered(FIRST_ANSWER_TIMEOUT);
+    poller.gossip_fallback_at = Instant::now() + poller.jittered(FIRST_GOSSIP_FALLBACK);
     // Report to the servers now. Otherwise those that knew this machine from gossip would miss it until polled.
     poller.announce_claim().await;
     loop {
@@ -131,23 +147,23 @@ pub(crate) async fn run(
 impl MemberPoller {
     /// When the next poll is due or the first open one times out.
     fn next_deadline(&self) -> Instant {
-        let timeouts = self.open_polls.values().map(|(_, sent_at)| *sent_at + REPLY_TIMEOUT);
-        timeouts.fold(self.next_poll_at, Instant::min)
+        self.open_polls.values().map(|poll| poll.times_out_at).fold(self.next_poll_at, Instant::min)
     }
 
     fn servers(&self) -> Vec<SocketAddr> {
-        self.server_generations().into_iter().map(|(at, _)| at).collect()
+        self.server_runs().into_iter().map(|server| server.address).collect()
     }
 
-    /// Each server's address and generation, which grows whenever the server restarts.
-    fn server_generations(&self) -> Vec<(SocketAddr, u64)> {
+    fn server_runs(&self) -> Vec<ServerRun> {
         let members = self.shared.knowledge().members();
         let servers = members.iter().filter(|member| !member.polls && member.is_server());
-        servers.map(|member| (member.address, member.claim.generation)).collect()
+        servers
+            .map(|server| ServerRun { address: server.address, generation: server.claim.generation })
+            .collect()
     }
 
     fn awaits_reply(&self, from: SocketAddr) -> bool {
-        self.open_polls.values().any(|(asked, _)| *asked == from)
+        self.open_polls.values().any(|poll| poll.to == from)
     }
 
     /// The addresses to poll: live servers, or else live members, or else any known machine.
@@ -186,32 +202,15 @@ impl MemberPoller {
     /// Sends the polls that are due. An unanswered poll is retried elsewhere.
     async fn poll_due(&mut self) {
         let now = Instant::now();
-        let overdue = self.open_polls.iter().filter(|(_, (_, sent_at))| *sent_at + REPLY_TIMEOUT <= now);
-        let timed_out: Vec<u64> = overdue.map(|(number, _)| *number).collect();
-        let silent: Vec<SocketAddr> =
-            timed_out.iter().filter_map(|number| Some(self.open_polls.remove(number)?.0)).collect();
-        self.note_unanswered(&silent);
+        let has_poll_timed_out = self.expire_polls(now);
         if self.gossip_fallback_at <= now && self.shared.set_unanswered(true) {
             tracing::info!("no member has answered this machine for a while");
             self.shared.refresh_view();
         }
+
         let targets = self.targets();
-        if !timed_out.is_empty() && self.open_polls.is_empty() {
-            self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
-            let target_count = u32::try_from(targets.len()).unwrap_or(u32::MAX);
-            // Once every target has failed, no member counts as live.
-            if self.failures_in_a_row >= target_count && self.shared.knowledge().set_live_members(&[]) {
-                self.shared.refresh_view();
-            }
-            // Try every target once, then back off exponentially. A member that returns answers in the next round.
-            let rounds = (self.failures_in_a_row / target_count.max(1)).min(8);
-            let is_round_over = self.failures_in_a_row.is_multiple_of(target_count.max(1));
-            let wait = if is_round_over {
-                (BUSY_INTERVAL * 2_u32.pow(rounds) / 4).min(MAX_BACKOFF)
-            } else {
-                Duration::ZERO
-            };
-            self.next_poll_at = now + self.jittered(wait);
+        if has_poll_timed_out && self.open_polls.is_empty() {
+            self.record_failure(now, u32::try_from(targets.len()).unwrap_or(u32::MAX));
         }
         if self.next_poll_at > now {
             return;
@@ -224,13 +223,38 @@ impl MemberPoller {
         }
     }
 
-    fn note_unanswered(&mut self, silent: &[SocketAddr]) {
-        for at in silent {
-            self.repeats.entry(*at).or_default();
+    /// Closes the polls that have timed out, and marks those to servers for a repeat. Returns whether there were any.
+    fn expire_polls(&mut self, now: Instant) -> bool {
+        let count_before = self.open_polls.len();
+        for poll in self.open_polls.values().filter(|poll| poll.times_out_at <= now) {
+            self.repeats.entry(poll.to).or_default();
         }
+        self.open_polls.retain(|_, poll| poll.times_out_at > now);
 
         let servers = self.servers();
         self.repeats.retain(|at, _| servers.contains(at));
+        self.open_polls.len() < count_before
+    }
+
+    /// Counts a failure, and schedules the next poll. A round tries each target once without waiting, so that a member
+    /// that returns answers in the next round. The wait between two rounds grows exponentially.
+    fn record_failure(&mut self, now: Instant, target_count: u32) {
+        self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
+        let round_length = target_count.max(1);
+        let failed_rounds = self.failures_in_a_row / round_length;
+
+        // Once every target has failed, no member counts as live.
+        if failed_rounds > 0 {
+            let has_changed = self.shared.knowledge().set_live_members(&[]);
+            if has_changed {
+                self.shared.refresh_view();
+            }
+        }
+
+        let is_round_over = self.failures_in_a_row.is_multiple_of(round_length);
+        let backoff = (BUSY_INTERVAL / 4 * 2_u32.pow(failed_rounds.min(8))).min(MAX_BACKOFF);
+        let wait = if is_round_over { backoff } else { Duration::ZERO };
+        self.next_poll_at = now + self.jittered(wait);
     }
 
     /// Repeats unanswered polls to servers, which would otherwise keep an old claim or count this machine as
@@ -268,13 +292,13 @@ impl MemberPoller {
         let longest = if published.is_idle() { IDLE_INTERVAL } else { BUSY_INTERVAL };
         let again = longest * servers * 3 / 2;
         let poll = PollRequest {
-            n: self.dice.roll() >> 12,
+            n: self.dice.roll() >> (u64::BITS - POLL_NUMBER_BITS),
             digest: digest_of_value(claim),
             claim: (own_claim == OwnClaim::Whole).then(|| claim.clone()),
             have: self.shared.knowledge().claim_digests(),
-            again: u32::try_from(again.as_secs()).unwrap_or(u32::MAX).max(10),
+            again: u32::try_from(again.as_secs()).unwrap_or(u32::MAX).max(MIN_ANNOUNCED_SECONDS),
         };
-        self.open_polls.insert(poll.n, (at, Instant::now()));
+        self.open_polls.insert(poll.n, OpenPoll { to: at, times_out_at: Instant::now() + REPLY_TIMEOUT });
         if let Some(bytes) = poll.signed(&self.shared.cluster, &self.shared.signer) {
             // A poll that cannot be sent times out and is retried elsewhere.
             let _ = self.shared.transport.send_message(at, &bytes, KeyScope::Group).await;
@@ -292,38 +316,35 @@ impl MemberPoller {
     async fn handle_reply(&mut self, from: SocketAddr, reply: &PollReply) {
         // A server that has news sends an unrequested reply, which only prompts this machine to poll.
         if reply.prompts && !self.awaits_reply(from) && self.targets().contains(&from) {
-            return self.send_poll(from, OwnClaim::Digest).await;
+            self.send_poll(from, OwnClaim::Digest).await;
+            return;
         }
-        let Some((asked, _)) = self.open_polls.remove(&reply.n) else { return };
-        self.repeats.remove(&asked);
+        let Some(poll) = self.open_polls.remove(&reply.n) else { return };
+        self.repeats.remove(&poll.to);
         if reply.quiet {
             // The responder is not a member, but knows where members were.
             reply.list.iter().filter(|member| !member.quiet).for_each(|member| self.remember(member.at));
-            self.forget_member(asked);
+            self.forget_member(poll.to);
             return;
         }
-        let servers_before = self.server_generations();
-        let (mut changed, lacks_claim) = self.apply_reply(reply);
-        let servers = self.server_generations();
-        if servers.iter().any(|server| server.0 != from && !servers_before.contains(server)) {
-            // Poll a new or restarted server at once, or it would count this machine as silent until the round
-            // robin reaches it. Poll the others too, because more servers make each round longer.
-            for server in servers.into_iter().take(MAX_SERVERS) {
-                let own_claim =
-                    if servers_before.contains(&server) { OwnClaim::Digest } else { OwnClaim::Whole };
-                self.send_poll(server.0, own_claim).await;
-            }
-        }
+
+        let servers_before = self.server_runs();
+        let has_news = self.apply_reply(reply);
+        let has_more_to_fetch = reply.more || (!reply.values.is_empty() && self.lacks_listed_claim(reply));
+        self.poll_if_servers_are_new(&servers_before, from).await;
+
         let wants_whole_claim = reply.tell;
         self.failures_in_a_row = 0;
         self.interval =
-            if changed || wants_whole_claim { BUSY_INTERVAL } else { IDLE_INTERVAL.min(self.interval * 2) };
-        self.gossip_fallback_at = Instant::now() + IDLE_INTERVAL + self.jittered(ANSWER_TIMEOUT);
-        changed |= self.shared.set_invited(reply.come) | self.shared.set_unanswered(false);
-        if changed {
+            if has_news || wants_whole_claim { BUSY_INTERVAL } else { IDLE_INTERVAL.min(self.interval * 2) };
+        self.gossip_fallback_at = Instant::now() + IDLE_INTERVAL + self.jittered(GOSSIP_FALLBACK);
+
+        let has_invitation_changed = self.shared.set_invited(reply.come);
+        let was_unanswered = self.shared.set_unanswered(false);
+        if has_news || has_invitation_changed || was_unanswered {
             self.shared.refresh_view();
         }
-        let has_more_to_fetch = reply.more || (lacks_claim && !reply.values.is_empty());
+
         if wants_whole_claim {
             self.send_poll(from, OwnClaim::Whole).await;
         } else if has_more_to_fetch {
@@ -331,6 +352,19 @@ impl MemberPoller {
         }
         self.repeat_unanswered().await;
         self.next_poll_at = Instant::now() + self.jittered(self.poll_interval());
+    }
+
+    /// Polls a new or restarted server at once, or it would count this machine as silent until the round robin
+    /// reaches it. The others are then polled too, because more servers make each round longer.
+    async fn poll_if_servers_are_new(&mut self, servers_before: &[ServerRun], just_polled: SocketAddr) {
+        let servers = self.server_runs();
+        if servers.iter().all(|server| servers_before.contains(server) || server.address == just_polled) {
+            return;
+        }
+        for server in servers.into_iter().take(MAX_SERVERS) {
+            let own_claim = if servers_before.contains(&server) { OwnClaim::Digest } else { OwnClaim::Whole };
+            self.send_poll(server.address, own_claim).await;
+        }
     }
 
     /// Removes a machine that no longer gossips from the members. It still answers, so it never times out.
@@ -352,19 +386,26 @@ impl MemberPoller {
         }
     }
 
-    /// Applies a reply. Returns whether it had news, and whether a listed claim is still missing.
-    fn apply_reply(&self, reply: &PollReply) -> (bool, bool) {
+    /// Stores a reply's values and its list of live machines. Returns whether it had news.
+    fn apply_reply(&self, reply: &PollReply) -> bool {
         let mut knowledge = self.shared.knowledge();
-        let mut changed = false;
+        let mut has_news = false;
         for (key, value) in &reply.values {
-            changed |= knowledge.accept(key, value);
+            if knowledge.accept(key, value) {
+                has_news = true;
+            }
         }
+        // A reply that says `same` has no list.
         if reply.same {
-            return (changed, false);
+            return has_news;
         }
-        changed |= knowledge.set_live_members(&reply.list);
-        let known_digests = knowledge.claim_digests();
-        (changed, reply.list.iter().any(|member| !known_digests.contains(&member.digest)))
+        let has_list_changed = knowledge.set_live_members(&reply.list);
+        has_news || has_list_changed
+    }
+
+    fn lacks_listed_claim(&self, reply: &PollReply) -> bool {
+        let known_digests = self.shared.knowledge().claim_digests();
+        !reply.same && reply.list.iter().any(|member| !known_digests.contains(&member.digest))
     }
 
     /// Answers an unknown machine that tries to gossip with this one, with the known members and cluster.

@@ -9,14 +9,14 @@ use muster_core::gossip::{Claim, MAX_GOSSIPING_SPARES, RestartClaim, Role, Wante
 use muster_core::types::NodeId;
 use tokio::time::Instant;
 
-use super::clients::Recognition;
+use super::clients::{PollSender, Recognition};
 use super::messages::{ListedMachine, PollOrReply, PollReply, PollRequest, digest_of_value, parse_message};
 use crate::chitchat::transport::{KeyScope, PollMessage};
-use crate::knowledge::{CLAIM, PARAMETERS};
+use crate::knowledge::{CLAIM, PARAMETERS, SignedMember};
 use crate::state::GossipState;
 
 const MAX_LISTED_MEMBERS: usize = 12;
-const MAX_ANSWER_BYTES: usize = 40_000;
+const MAX_REPLY_BYTES: usize = 40_000;
 
 /// Whether a server's claim has changed in a way that agents act on: a revision, an upgrade, a pause or a token.
 pub(crate) fn has_news_for_agents(last: &Claim, next: &Claim) -> bool {
@@ -56,10 +56,12 @@ impl GossipState {
         gossips: bool,
     ) -> Option<PollReply> {
         let (from, bytes, key_scope) = poll_message;
-        match parse_message(&self.cluster, &self.directory_keys.as_ref()?.id, bytes)? {
+        let directory = self.directory_keys.as_ref()?;
+        match parse_message(&self.cluster, &directory.id, bytes)? {
             PollOrReply::Reply(reply) => Some(reply),
             PollOrReply::Poll(owner, poll) => {
-                if let Some(bytes) = self.build_reply((&owner, *from, *key_scope), &poll, gossips) {
+                let client = PollSender { id: &owner, address: *from, key_scope: *key_scope };
+                if let Some(bytes) = self.build_reply(client, &poll, gossips) {
                     // A lost reply is requested again.
                     let _ = self.transport.send_message(*from, &bytes, *key_scope).await;
                 }
@@ -71,102 +73,123 @@ impl GossipState {
     /// A quiet machine's reply to a peer that tries to gossip with it: its own claim and the members that it knows.
     pub(crate) fn build_redirect(&self, to: SocketAddr) -> Option<Vec<u8>> {
         let gossips = false;
-        self.build_reply((&self.node, to, KeyScope::Group), &PollRequest::default(), gossips)
+        // The peer has sent no poll, and its ID is unknown. So this machine answers an empty poll in its own name.
+        let client = PollSender { id: &self.node, address: to, key_scope: KeyScope::Group };
+        self.build_reply(client, &PollRequest::default(), gossips)
     }
 
     /// Records the poll, and builds the signed reply. `gossips` says whether this machine is a gossip member.
-    fn build_reply(
-        &self,
-        client: (&NodeId, SocketAddr, KeyScope),
-        poll: &PollRequest,
-        gossips: bool,
-    ) -> Option<Vec<u8>> {
-        let (owner, ..) = client;
+    fn build_reply(&self, client: PollSender<'_>, poll: &PollRequest, gossips: bool) -> Option<Vec<u8>> {
         let signer = self.directory_keys.as_ref()?.signer.as_ref()?;
         let now = Instant::now();
-        let mut reply = PollReply { n: poll.n, quiet: !gossips, ..PollReply::default() };
-        let mut values: Vec<(&str, String)> = Vec::new();
-        let mut list = Vec::new();
-        let known_members = self.knowledge().members();
+        let members = self.knowledge().members();
+
         let mut clients = self.clients();
-        match clients.record_poll(&self.cluster, now, client, poll) {
+        let recognition = clients.record_poll(&self.cluster, now, client, poll);
+        let client_claim = clients.claim(client.id);
+        let possible_clones = clients.find_possible_clones(client.id);
+        drop(clients);
+
+        let mut reply = PollReply { n: poll.n, quiet: !gossips, ..PollReply::default() };
+        match recognition {
             Recognition::Known => {}
             // `tell` asks the client for its claim.
             Recognition::Unknown => reply.tell = true,
-            Recognition::Conflicting(value) => values.push((CLAIM, value.to_string())),
+            Recognition::Conflicting(value) => reply.values.push((CLAIM.to_owned(), value.to_string())),
         }
-        let client_claim = clients.claim(owner);
-        // A twin is a member with the client's identity. If its claim is at least as new, send it, so that the client
-        // learns that it was cloned or rolled back.
-        let version = |claim: &Claim| (claim.generation, claim.counter);
-        let twin = known_members
-            .iter()
-            .find(|member| member.claim.owner == *owner && digest_of_value(&member.value) != poll.digest);
-        if let (Some(twin), Some(claim)) = (twin, &client_claim)
-            && version(&twin.claim) >= version(claim)
+        if let Some(client_claim) = &client_claim
+            && let Some(twin) = find_newer_twin(&members, client_claim, poll.digest)
         {
-            values.push((CLAIM, twin.value.to_string()));
+            reply.values.push((CLAIM.to_owned(), twin.value.to_string()));
         }
-        let possible_clones = clients.find_possible_clones(owner);
-        drop(clients);
-        // Add this machine's own claim. `poll.have` has the digests of the claims that the client already has.
+
         if let Some(published) = self.published() {
-            let [(_, claim), (_, parameters)] = published.values;
-            list.push(ListedMachine { digest: digest_of_value(&claim), at: self.address, quiet: !gossips });
-            if !poll.have.contains(&digest_of_value(&claim)) {
-                values.insert(0, (CLAIM, claim));
-                values.push((PARAMETERS, parameters));
-            }
-            let may_be_server = |claim: &Claim| {
-                claim.eligible && matches!(claim.wants, WantedRole::Auto | WantedRole::Server)
-            };
-            let is_spare = |claim: &Claim| claim.role != Role::Server;
-            let own_claim = published.claim;
-            let other_spares = known_members.iter().filter(|member| !member.polls && is_spare(&member.claim));
-            let spare_zones: BTreeSet<&str> =
-                other_spares.clone().map(|spare| spare.claim.zone.as_str()).collect();
-            let mut spare_count = other_spares.count() + usize::from(is_spare(&own_claim));
-            // A client is invited only while fewer than `MAX_GOSSIPING_SPARES` spares gossip. If its zone has no spare
-            // yet, count at most one less than that, so that it fits, unless the spares already cover that many zones.
-            let adds_zone =
-                |claim: &Claim| !claim.zone.is_empty() && !spare_zones.contains(claim.zone.as_str());
-            if spare_zones.len() < MAX_GOSSIPING_SPARES && client_claim.as_deref().is_some_and(adds_zone) {
-                spare_count = spare_count.min(MAX_GOSSIPING_SPARES - 1);
+            let [(_, signed_claim), (_, parameters)] = published.values;
+            let digest = digest_of_value(&signed_claim);
+            reply.list.push(ListedMachine { digest, at: self.address, quiet: !gossips });
+            // `poll.have` has the digests of the claims that the client already has.
+            if !poll.have.contains(&digest) {
+                // The responder's own claim must be the first value.
+                reply.values.insert(0, (CLAIM.to_owned(), signed_claim));
+                reply.values.push((PARAMETERS.to_owned(), parameters));
             }
             // `come` is the invitation to gossip.
-            reply.come = gossips
-                && own_claim.certificate.is_some()
-                && client_claim.is_some_and(|claim| may_be_server(&claim))
-                && self.invited().try_invite(now, owner, spare_count);
-        }
-        let mut members: Vec<_> = known_members
-            .into_iter()
-            .filter(|member| !member.polls && member.claim.owner != *owner)
-            .collect();
-        members.sort_by_key(|member| (member.claim.role != Role::Server, member.claim.certificate.is_none()));
-        members.truncate(MAX_LISTED_MEMBERS);
-        // List the members, and then the clients that may be copies of this client. Clients are always quiet.
-        let members = members.into_iter().map(|member| (member.value, member.address, member.polls));
-        let possible_clones = possible_clones.into_iter().map(|(value, at)| (value, at, true));
-        for (value, at, quiet) in members.chain(possible_clones) {
-            let digest = digest_of_value(&value);
-            list.push(ListedMachine { digest, at, quiet });
-            if poll.have.contains(&digest) {
-                continue;
+            if gossips && let Some(client_claim) = &client_claim {
+                reply.come = self.try_invite(now, client_claim, &published.claim, &members);
             }
-            if values.iter().map(|(_, value)| value.len()).sum::<usize>() + value.len() > MAX_ANSWER_BYTES {
-                reply.more = true;
-                break;
-            }
-            values.push((CLAIM, value.to_string()));
         }
-        let listed: BTreeSet<u64> = list.iter().map(|member| member.digest).collect();
+
+        let mut machines = select_members_to_list(members, client.id);
+        machines.extend(possible_clones);
+        add_machines(&mut reply, &machines, poll);
+
         // `same` tells the client that it is up to date, so the list can be left out.
-        reply.same = values.is_empty() && listed == poll.have.iter().copied().collect();
-        if !reply.same {
-            reply.list = list;
+        let listed: BTreeSet<u64> = reply.list.iter().map(|machine| machine.digest).collect();
+        let known_to_client: BTreeSet<u64> = poll.have.iter().copied().collect();
+        if reply.values.is_empty() && listed == known_to_client {
+            reply.same = true;
+            reply.list.clear();
         }
-        reply.values = values.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
         reply.signed(&self.cluster, signer)
+    }
+
+    /// Invites a client that may become a server to gossip, if too few spares do. Returns whether it is invited.
+    fn try_invite(&self, now: Instant, client: &Claim, own_claim: &Claim, members: &[SignedMember]) -> bool {
+        let may_be_server = client.eligible && matches!(client.wants, WantedRole::Auto | WantedRole::Server);
+        if own_claim.certificate.is_none() || !may_be_server {
+            return false;
+        }
+
+        let other_spares =
+            Vec::from_iter(members.iter().filter(|member| !member.polls && !member.is_server()));
+        let mut spare_count = other_spares.len() + usize::from(own_claim.role != Role::Server);
+
+        // A client from a zone without a spare is wanted even if enough spares gossip, so one place counts as free.
+        let spare_zones: BTreeSet<&str> =
+            other_spares.iter().map(|spare| spare.claim.zone.as_str()).collect();
+        let adds_zone = !client.zone.is_empty() && !spare_zones.contains(client.zone.as_str());
+        if adds_zone && spare_zones.len() < MAX_GOSSIPING_SPARES {
+            spare_count = spare_count.min(MAX_GOSSIPING_SPARES - 1);
+        }
+        self.invited().try_invite(now, &client.owner, spare_count)
+    }
+}
+
+/// A member with the client's identity, and with another claim that is at least as new. From that claim the client
+/// learns that it was cloned or rolled back.
+fn find_newer_twin<'a>(
+    members: &'a [SignedMember],
+    client: &Claim,
+    client_digest: u64,
+) -> Option<&'a SignedMember> {
+    let twin = members.iter().find(|member| member.claim.owner == client.owner)?;
+    let version = |claim: &Claim| (claim.generation, claim.counter);
+    let has_other_claim = digest_of_value(&twin.value) != client_digest;
+    (has_other_claim && version(&twin.claim) >= version(client)).then_some(twin)
+}
+
+/// The gossiping members that a client is told about: servers first, and then those that belong to a cluster.
+fn select_members_to_list(mut members: Vec<SignedMember>, client: &NodeId) -> Vec<SignedMember> {
+    members.retain(|member| !member.polls && member.claim.owner != *client);
+    members.sort_by_key(|member| (!member.is_server(), member.claim.certificate.is_none()));
+    members.truncate(MAX_LISTED_MEMBERS);
+    members
+}
+
+/// Lists the machines in the reply, with the claims that the client lacks, until the reply is full.
+fn add_machines(reply: &mut PollReply, machines: &[SignedMember], poll: &PollRequest) {
+    for machine in machines {
+        let digest = digest_of_value(&machine.value);
+        reply.list.push(ListedMachine { digest, at: machine.address, quiet: machine.polls });
+        if poll.have.contains(&digest) {
+            continue;
+        }
+
+        let used_bytes: usize = reply.values.iter().map(|(_, value)| value.len()).sum();
+        if used_bytes + machine.value.len() > MAX_REPLY_BYTES {
+            reply.more = true;
+            break;
+        }
+        reply.values.push((CLAIM.to_owned(), machine.value.to_string()));
     }
 }

@@ -41,10 +41,10 @@ use zeroize::Zeroize;
 
 pub use super::envelope::MAX_DATAGRAM;
 use super::envelope::{
-    COOKIE_LENGTH, HASH_MASK, HEADER_LENGTH, KIND_ALARM, KIND_ANSWER, KIND_CHALLENGE, KIND_FRAGMENT,
-    KIND_MISSING, KIND_PING, KIND_PONG, KIND_PROBE, KIND_RETIRED, KIND_RETIRED_BY_ORPHAN, KIND_WHOLE,
-    MAX_PAYLOAD, SessionRef, TAG_LENGTH, Unsealed, VERSION, WITH_COOKIE, nonce, parse_plaintext, read_header,
-    sequence, unseal,
+    COOKIE_LENGTH, FRAGMENT_HEADER_LENGTH, HASH_MASK, HEADER_LENGTH, KIND_ALARM, KIND_ANSWER, KIND_CHALLENGE,
+    KIND_FRAGMENT, KIND_MISSING, KIND_PING, KIND_PONG, KIND_PROBE, KIND_RETIRED, KIND_RETIRED_BY_ORPHAN,
+    KIND_WHOLE, MAX_PAYLOAD, SessionRef, TAG_LENGTH, Unsealed, VERSION, WITH_COOKIE, nonce, parse_plaintext,
+    read_header, sequence, unseal,
 };
 use super::keys::{GossipKeys, Ring, RingKeyId};
 use super::pending::PendingMessages;
@@ -243,6 +243,7 @@ impl Sealer {
         let Some(received) = plain.and_then(|plain| parse_plaintext(sender, counter, plain)) else {
             return Opened::Unreadable;
         };
+
         // These kinds have their own checks instead of the replay window. When two nodes contact each other at once, a
         // peer's resent message can overtake that peer's challenge, and the window would then reject the challenge.
         match received.kind {
@@ -252,21 +253,25 @@ impl Sealer {
             KIND_RETIRED | KIND_RETIRED_BY_ORPHAN => return self.read_refusal(&received),
             _ => {}
         }
-        if self.sessions.get(&sender).is_some_and(|session| !session.window.is_fresh(sequence(counter))) {
+
+        let session = self.sessions.get(&sender);
+        let is_replay = session.is_some_and(|session| !session.window.is_fresh(sequence(counter)));
+        if is_replay {
             return Opened::Dropped;
         }
-        if received.cookie.is_some_and(|cookie| self.is_cookie(now, &session_id, from, cookie)) {
-            self.admit(now, received.sender, from, counter);
-        } else if self.sessions.get(&sender).is_none_or(|session| session.address != from) {
-            // Only established sessions send these kinds, so a challenge would be useless.
-            if matches!(received.kind, KIND_MISSING | KIND_PING | KIND_PONG | KIND_ALARM) {
-                return Opened::Dropped;
-            }
-            return self.challenge(now, from, &received, out);
-        } else if let Some(session) = self.sessions.get_mut(&sender) {
-            session.window.mark(sequence(counter));
-            session.last_used_at = now;
+
+        let is_established = session.is_some_and(|session| session.address == from);
+        let answers_challenge =
+            received.cookie.is_some_and(|cookie| self.is_valid_cookie(now, &session_id, from, cookie));
+        if !is_established && !answers_challenge {
+            return match received.kind {
+                // Only established sessions send these kinds, so a challenge would be useless.
+                KIND_MISSING | KIND_PING | KIND_PONG | KIND_ALARM => Opened::Dropped,
+                _ => self.challenge(now, from, &received, out),
+            };
         }
+        self.admit(now, sender, from, counter);
+
         match received.kind {
             KIND_MISSING => self.resend_missing(now, from, received.body, out),
             KIND_PING => self.answer_ping(from, &received, out),
@@ -281,13 +286,15 @@ impl Sealer {
         if received.kind == KIND_WHOLE {
             return Opened::Message(received.body.to_vec());
         }
-        let Some((head, part)) = received.body.split_at_checked(6) else { return Opened::Unreadable };
+        let Some((head, part)) = received.body.split_at_checked(FRAGMENT_HEADER_LENGTH) else {
+            return Opened::Unreadable;
+        };
         let message = u32::from_be_bytes([head[0], head[1], head[2], head[3]]);
         let position = FragmentPosition { message, index: head[4], count: head[5] };
         self.reassembly.add(now, received.sender, position, part).map_or(Opened::Partial, Opened::Message)
     }
 
-    /// Admits a session, or updates its address.
+    /// Admits a session if it is new, and records the address, time and counter of its datagram.
     fn admit(&mut self, now: Instant, sender: SessionRef, address: SocketAddr, counter: u64) {
         if let Some(session) = self.sessions.get_mut(&sender) {
             session.address = address;
@@ -315,8 +322,8 @@ impl Sealer {
         received: &Unsealed<'_>,
         out: &mut Vec<Datagram>,
     ) -> Opened {
-        // Challenge only the first fragment of a message. Byte 4 is the fragment's index.
-        if received.kind == KIND_FRAGMENT && received.body.get(4) != Some(&0) {
+        // One challenge per message suffices, because the sender resends the whole message.
+        if received.is_later_fragment() {
             return Opened::Dropped;
         }
         let is_expected = self.pending.has_recently_sent_to(now, &from);
@@ -368,8 +375,8 @@ impl Sealer {
         message: &[u8],
         out: &mut Vec<Datagram>,
     ) -> Result<(), SealError> {
-        // An unfragmented message needs no fragment header, so 6 more bytes fit.
-        if message.len() <= MAX_PAYLOAD + 6 {
+        // An unfragmented message also has the room of the fragment header.
+        if message.len() <= MAX_PAYLOAD + FRAGMENT_HEADER_LENGTH {
             let mut plain = start_plaintext(KIND_WHOLE, cookie);
             plain.extend_from_slice(message);
             let bytes = self.seal_one(&mut plain)?;
@@ -456,7 +463,7 @@ impl Sealer {
         cookie
     }
 
-    fn is_cookie(&self, now: Instant, session: &SessionId, from: SocketAddr, cookie: &[u8]) -> bool {
+    fn is_valid_cookie(&self, now: Instant, session: &SessionId, from: SocketAddr, cookie: &[u8]) -> bool {
         let tick = ticks(now);
         [tick, tick.saturating_sub(1)].into_iter().any(|tick| {
             let wanted = self.cookie(tick, session, from);

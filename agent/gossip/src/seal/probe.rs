@@ -120,7 +120,7 @@ impl Sealer {
     pub(super) fn read_answer(&self, now: Instant, from: SocketAddr, received: &Unsealed<'_>) -> Opened {
         let Some(cookie) = cookie_if_well_formed(received) else { return Opened::Unreadable };
         let (session, address) = received.body.split_at(16);
-        let was_probed = |at: SocketAddr| self.is_cookie(now, &self.session, at, cookie);
+        let was_probed = |at: SocketAddr| self.is_valid_cookie(now, &self.session, at, cookie);
         let is_cookie_valid = was_probed(from) || self.probes.group.is_some_and(was_probed);
         if session != self.session || !is_cookie_valid {
             return Opened::Dropped;

@@ -34,15 +34,13 @@ impl Sealer {
         let mut buffer = datagram[HEADER_LENGTH..].to_vec();
         let plain = unseal(&peer_key, counter, &datagram[..HEADER_LENGTH], &mut buffer);
         let received = plain.and_then(|plain| parse_plaintext(sender, counter, plain));
-        let is_greeting = received.is_some_and(|received| match received.kind {
-            KIND_WHOLE | KIND_PROBE => true,
-            // Refuse only the first fragment of a message. Byte 4 is the fragment's index.
-            KIND_FRAGMENT => received.body.get(4) == Some(&0),
-            _ => false,
-        });
-        if !is_greeting {
+        let Some(received) = received else { return Opened::Unreadable };
+        // A message gets one refusal, however many fragments it has.
+        let is_greeting = matches!(received.kind, KIND_WHOLE | KIND_PROBE | KIND_FRAGMENT);
+        if !is_greeting || received.is_later_fragment() {
             return Opened::Unreadable;
         }
+
         let Some(own_key) = retired.session(&self.cluster, &self.session) else { return Opened::Unreadable };
         // Refusals have their own rate limit, so that replayed greetings cannot block the handshakes of real peers.
         let is_sender_expected = false;
@@ -51,10 +49,11 @@ impl Sealer {
         }
         let mut plain = vec![if self.is_orphan { KIND_RETIRED_BY_ORPHAN } else { KIND_RETIRED }];
         plain.extend_from_slice(&peer_session);
-        let sealed = self
-            .advance_counter(&plain)
-            .and_then(|counter| seal_under((&key_id, &own_key), &self.session, counter, &mut plain));
-        out.extend(sealed.ok().map(|bytes| Datagram { to: from, bytes }));
+        if let Ok(own_counter) = self.advance_counter(&plain)
+            && let Ok(bytes) = seal_under((&key_id, &own_key), &self.session, own_counter, &mut plain)
+        {
+            out.push(Datagram { to: from, bytes });
+        }
         Opened::Refused
     }
 

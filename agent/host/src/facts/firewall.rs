@@ -27,26 +27,25 @@ pub struct SavedRules {
 /// direction, a refusal) are left out, because they open less than Muster's.
 pub fn parse_ufw(text: &str) -> BTreeSet<String> {
     let tuples = text.lines().filter_map(|line| line.strip_prefix("### tuple ### "));
-    tuples
-        .filter_map(|tuple| {
-            let fields: Vec<&str> =
-                tuple.split_whitespace().filter(|field| !field.starts_with("comment=")).collect();
-            // action, protocol, port, to, source port, from, direction
-            let ["allow", protocol, port, to, "any", from, "in"] = fields.as_slice() else { return None };
-            let anywhere = |address: &str| matches!(address, "0.0.0.0/0" | "::/0");
-            match (*protocol, *port) {
-                _ if !anywhere(to) => None,
-                ("tcp" | "udp", port) if port != "any" && anywhere(from) => {
-                    Some(format!("{port}/{protocol}"))
-                }
-                ("tcp" | "udp", port) if port != "any" => {
-                    Some(format!("proto {protocol} from {from} to any port {port}"))
-                }
-                ("any", "any") if !anywhere(from) => Some(format!("from {from}")),
-                _ => None,
-            }
-        })
-        .collect()
+    tuples.filter_map(parse_ufw_tuple).collect()
+}
+
+fn parse_ufw_tuple(tuple: &str) -> Option<String> {
+    let fields: Vec<&str> = tuple.split_whitespace().filter(|field| !field.starts_with("comment=")).collect();
+    // action, protocol, port, to, source port, from, direction
+    let ["allow", protocol, port, to, "any", from, "in"] = fields[..] else { return None };
+    let is_anywhere = |address: &str| matches!(address, "0.0.0.0/0" | "::/0");
+    if !is_anywhere(to) {
+        return None;
+    }
+
+    match (protocol, port) {
+        ("any", "any") if !is_anywhere(from) => Some(format!("from {from}")),
+        (_, "any") => None,
+        ("tcp" | "udp", _) if is_anywhere(from) => Some(format!("{port}/{protocol}")),
+        ("tcp" | "udp", _) => Some(format!("proto {protocol} from {from} to any port {port}")),
+        _ => None,
+    }
 }
 
 /// The rules with the comment `muster`, which ufw stores in hexadecimal.
@@ -63,10 +62,8 @@ pub fn ufw_chains(rules: &str, defaults: &str, ipv6: bool) -> Vec<ClosedChain> {
     // policy, which applies after flannel has accepted its packets.
     let rejects_forward = setting(defaults, "DEFAULT_FORWARD_POLICY") == Some("REJECT");
     let input = closed_chain(&rules, "INPUT", &format!("{prefix}-input"), ipv6, drops_input);
-    input
-        .into_iter()
-        .chain(closed_chain(&rules, "FORWARD", &format!("{prefix}-forward"), ipv6, rejects_forward))
-        .collect()
+    let forward = closed_chain(&rules, "FORWARD", &format!("{prefix}-forward"), ipv6, rejects_forward);
+    [input, forward].into_iter().flatten().collect()
 }
 
 /// The value in a line such as `KEY="value"`.
@@ -81,31 +78,47 @@ pub fn setting<'a>(text: &'a str, key: &str) -> Option<&'a str> {
 pub fn firewalld_chain(zone: &str, trusted: &str, ipv6: bool) -> Option<ClosedChain> {
     let mut rules = Vec::new();
     for element in trusted.split('<').filter(|element| element.starts_with("source ")) {
-        let source = attribute(element, "address").and_then(parse_network);
-        rules.extend(source.map(|source| format!("-A zone -s {source} -j ACCEPT")));
+        if let Some(source) = attribute(element, "address").and_then(parse_network) {
+            rules.push(format!("-A zone -s {source} -j ACCEPT"));
+        }
     }
 
     // The conditions of the rich rule that is being read. `None` outside one.
     let mut rich_rule: Option<String> = None;
     for element in zone.split('<') {
-        let port = attribute(element, "protocol").zip(attribute(element, "port"));
-        let port = port.map(|(protocol, port)| format!(" -p {protocol} --dport {}", port.replace('-', ":")));
-        let source = if element.contains("invert=") { None } else { attribute(element, "address") };
-        match (element.split([' ', '>']).next().unwrap_or_default(), &mut rich_rule) {
+        let tag = element.split([' ', '>']).next().unwrap_or_default();
+        match (tag, &mut rich_rule) {
+            // A zone that accepts everything is not closed.
             ("zone", _) if attribute(element, "target") == Some("ACCEPT") => return None,
-            ("port", None) => rules.extend(port.map(|port| format!("-A zone{port} -j ACCEPT"))),
             ("rule", _) => rich_rule = Some(String::new()),
             ("/rule", _) => rich_rule = None,
-            ("port", Some(conditions)) => conditions.extend(port),
-            ("source", Some(conditions)) if source.is_some() => conditions.extend([" -s ", source?]),
             ("accept" | "accept/", Some(conditions)) => rules.push(format!("-A zone{conditions} -j ACCEPT")),
-            // Limit a rule with an unknown condition to loopback, so that it counts as opening no port.
-            (_, Some(conditions)) => conditions.push_str(" -i lo"),
+            (_, Some(conditions)) => conditions.push_str(&translate_condition(tag, element)),
+            ("port", None) => {
+                let Some(port) = translate_port(element) else { continue };
+                rules.push(format!("-A zone{port} -j ACCEPT"));
+            }
             (_, None) => {}
         }
     }
     let drops_by_default = true;
     closed_chain(&rules, "INPUT", "zone", ipv6, drops_by_default)
+}
+
+/// Translates an element of a rich rule into iptables options, with a leading space.
+fn translate_condition(tag: &str, element: &str) -> String {
+    match (tag, attribute(element, "address")) {
+        ("port", _) => translate_port(element).unwrap_or_default(),
+        ("source", Some(address)) if !element.contains("invert=") => format!(" -s {address}"),
+        // Limit a rule with an unknown condition to loopback, so that it counts as opening no port.
+        _ => " -i lo".to_owned(),
+    }
+}
+
+fn translate_port(element: &str) -> Option<String> {
+    let protocol = attribute(element, "protocol")?;
+    let ports = attribute(element, "port")?.replace('-', ":");
+    Some(format!(" -p {protocol} --dport {ports}"))
 }
 
 fn attribute<'a>(element: &'a str, name: &str) -> Option<&'a str> {

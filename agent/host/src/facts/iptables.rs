@@ -30,10 +30,14 @@ impl ClosedChain {
     /// interface is unknown, every rule counts except those for the interfaces of pods.
     pub fn accepts_port(&self, protocol: Protocol, port: u16, from: &IpNet, interface: Option<&str>) -> bool {
         self.accepts.iter().any(|rule| {
-            rule.protocol.as_deref().is_none_or(|name| name == protocol.word())
+            let matches_interface = match interface {
+                Some(name) => rule.matches_interface(name),
+                None => !rule.is_for_pods(),
+            };
+            matches_interface
+                && rule.protocol.as_deref().is_none_or(|name| name == protocol.word())
                 && (rule.ports.is_empty() || rule.ports.iter().any(|range| range.contains(&port)))
                 && rule.source.is_none_or(|source| source.contains(from))
-                && interface.map_or(!rule.is_for_pods(), |name| rule.matches_interface(name))
         })
     }
 
@@ -108,7 +112,8 @@ pub fn closed_chains(text: &str, ipv6: bool) -> Vec<ClosedChain> {
     let forward_drops = false;
     let input_drops = rules.iter().any(|line| words(line).starts_with(&[":INPUT", "DROP"]));
     let input = closed_chain(&rules, "INPUT", "INPUT", ipv6, input_drops);
-    input.into_iter().chain(closed_chain(&rules, "FORWARD", "FORWARD", ipv6, forward_drops)).collect()
+    let forward = closed_chain(&rules, "FORWARD", "FORWARD", ipv6, forward_drops);
+    input.into_iter().chain(forward).collect()
 }
 
 /// Evaluates the chain `native_name`, which acts as the built-in chain `name`. `None` unless it refuses the packets
@@ -121,11 +126,12 @@ pub(super) fn closed_chain(
     has_drop_policy: bool,
 ) -> Option<ClosedChain> {
     let lines: Vec<Vec<&str>> = rules.iter().map(|line| words(line.as_ref())).collect();
-    let mut walk = ChainWalker { lines: &lines, accepts: Vec::new(), rules_left: RULE_LIMIT };
+    let mut walker = ChainWalker { lines: &lines, accepts: Vec::new(), rules_left: RULE_LIMIT };
     // In rules translated from nftables, the spaces in a chain's name are slashes.
-    let end = match walk.follow(&native_name.replace(' ', "/"), &Match::default(), 0) {
+    let chain = native_name.replace(' ', "/");
+    let final_verdict = match walker.follow(&chain, &Match::default(), /* depth: */ 0) {
         Some("ACCEPT") => return None,
-        Some(target) => target,
+        Some(verdict) => verdict,
         None if has_drop_policy => "policy DROP",
         None => return None,
     };
@@ -133,8 +139,8 @@ pub(super) fn closed_chain(
         name,
         native_name: native_name.to_owned(),
         ipv6,
-        final_verdict: end.to_owned(),
-        accepts: walk.accepts,
+        final_verdict: final_verdict.to_owned(),
+        accepts: walker.accepts,
     })
 }
 
@@ -156,8 +162,8 @@ struct ChainWalker<'a> {
 }
 
 impl<'a> ChainWalker<'a> {
-    /// Collects the accepting rules of a chain. Returns the target that takes all remaining packets, if one
-    /// does. `outer` has the conditions of the jumps that lead to this chain.
+    /// Collects the accepting rules of a chain. Returns the verdict for all remaining packets, if a rule
+    /// gives one. `outer` has the conditions of the jumps that lead to this chain.
     fn follow(&mut self, chain: &str, outer: &Match, depth: usize) -> Option<&'a str> {
         let lines = self.lines;
         for line in lines {
@@ -165,17 +171,24 @@ impl<'a> ChainWalker<'a> {
             if *name != chain {
                 continue;
             }
-            self.rules_left = self.rules_left.checked_sub(1)?;
+            if self.rules_left == 0 {
+                return None;
+            }
+            self.rules_left -= 1;
+
             let Some(jump) = rule.iter().position(|word| matches!(*word, "-j" | "-g")) else { continue };
+            let target = *rule.get(jump + 1)?;
             let conditions = parse_match(&rule[..jump], outer);
             let is_unconditional = conditions == Match::default();
-            match *rule.get(jump + 1)? {
-                target @ ("ACCEPT" | "REJECT" | "DROP") if is_unconditional => return Some(target),
-                "RETURN" if conditions == *outer => return None,
+            let takes_rest_of_chain = conditions == *outer;
+            match target {
+                "ACCEPT" | "REJECT" | "DROP" if is_unconditional => return Some(target),
+                "RETURN" if takes_rest_of_chain => return None,
                 "ACCEPT" if !conditions.ignores_new_traffic => self.accepts.push(conditions),
-                target if depth < JUMP_LIMIT => {
-                    if let Some(end) = self.follow(target, &conditions, depth + 1) {
-                        return Some(end);
+                // Any other target is followed as a chain. One that is no chain, such as LOG, has no rules to find.
+                _ if depth < JUMP_LIMIT => {
+                    if let Some(verdict) = self.follow(target, &conditions, depth + 1) {
+                        return Some(verdict);
                     }
                 }
                 _ => {}
@@ -208,7 +221,8 @@ fn parse_match(words: &[&str], outer: &Match) -> Match {
             "--state" | "--ctstate" => conditions.ignores_new_traffic |= !value.contains("NEW"),
             // A negated condition matches nearly everything, so ignore its option and value, and count it as unparsed.
             "!" => {
-                words.nth(1);
+                let _negated_option = words.next();
+                let _negated_value = words.next();
                 conditions.has_unparsed_condition = true;
             }
             _ => conditions.has_unparsed_condition = true,

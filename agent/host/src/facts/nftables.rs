@@ -13,14 +13,17 @@ pub fn closed_chains(text: &str) -> Vec<ClosedChain> {
     let mut table = "ip filter".to_owned();
     let mut chain = String::new();
     let mut variables = BTreeMap::new();
-    let mut rules = Vec::new();
+    let mut rules: Vec<String> = Vec::new();
+    // Each base chain, after the name of the iptables chain that has the same hook.
     let mut base_chains = Vec::new();
     let mut with_drop_policy = Vec::new();
     for statement in &statements {
-        let words = statement.split_whitespace();
-        let words: Vec<&str> = words.map(|word| variables.get(word).copied().unwrap_or(word)).collect();
+        let unexpanded = statement.split_whitespace();
+        let words: Vec<&str> = unexpanded.map(|word| variables.get(word).copied().unwrap_or(word)).collect();
         match words[..] {
-            ["define", name, "=", value] => drop(variables.insert(format!("${name}"), value)),
+            ["define", name, "=", value] => {
+                variables.insert(format!("${name}"), value);
+            }
             ["table", name] => table = format!("ip {name}"),
             ["table", family, name] => table = format!("{family} {name}"),
             ["chain", name] => chain = format!("{table} {name}"),
@@ -28,9 +31,12 @@ pub fn closed_chains(text: &str) -> Vec<ClosedChain> {
             ["type", _, "hook", "input", ..] => base_chains.push(("INPUT", chain.clone())),
             ["type", _, "hook", "forward", ..] => base_chains.push(("FORWARD", chain.clone())),
             ["policy", "drop"] => with_drop_policy.push(chain.clone()),
-            [verb @ ("insert" | "add"), "rule", family, table, name, ref rule @ ..] => {
-                let at = if verb == "insert" { 0 } else { rules.len() };
-                rules.splice(at..at, translate(&format!("{family} {table} {name}"), rule));
+            ["add", "rule", family, table, name, ref rule @ ..] => {
+                rules.extend(translate(&format!("{family} {table} {name}"), rule));
+            }
+            // `insert` puts its rule before all others.
+            ["insert", "rule", family, table, name, ref rule @ ..] => {
+                rules.splice(0..0, translate(&format!("{family} {table} {name}"), rule));
             }
             _ => rules.extend(translate(&chain, &words)),
         }
@@ -82,6 +88,7 @@ fn translate(chain: &str, mut words: &[&str]) -> Vec<String> {
     let chain = chain.replace(' ', "/");
     let mut rule = String::new();
     let mut sources = None;
+    // Each pass turns the first few words into an iptables option, until the verdict or jump is reached.
     let target = loop {
         let (option, words_used) = match *words {
             [protocol @ ("tcp" | "udp"), "dport", ports, ..] => {
@@ -93,6 +100,7 @@ fn translate(chain: &str, mut words: &[&str]) -> Vec<String> {
             }
             ["ip" | "ip6", "daddr", network, ..] => (format!(" -d {network}"), 3),
             ["iif" | "iifname", name, ..] => (format!(" -i {name}"), 2),
+            // These do not limit which new connections the rule matches, so they need no option.
             ["counter", "packets", _, "bytes", _, ..] => (String::new(), 5),
             ["ct", "state", "new", ..] | ["log", "prefix", _, ..] => (String::new(), 3),
             ["counter" | "log", ..] => (String::new(), 1),

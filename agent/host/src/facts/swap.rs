@@ -126,16 +126,18 @@ pub struct ZramDevice {
 /// no swap.
 pub fn parse_zram(text: &str) -> Vec<ZramDevice> {
     let mut devices: Vec<ZramDevice> = Vec::new();
+    let mut in_device_section = false;
     for line in text.lines().map(str::trim) {
-        if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-            let name = name.trim();
-            let is_device = name.strip_prefix("zram").is_some_and(|digits| digits.parse::<u32>().is_ok());
-            // Another section gets a nameless entry, which absorbs its keys and is removed at the end.
-            devices.push(ZramDevice {
-                name: if is_device { name.to_owned() } else { String::new() },
-                is_swap: is_device,
-            });
-        } else if let (Some(device), Some((key, value))) = (devices.last_mut(), line.split_once('=')) {
+        if let Some(section) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+            let name = section.trim();
+            in_device_section = name.strip_prefix("zram").is_some_and(|digits| digits.parse::<u32>().is_ok());
+            if in_device_section {
+                devices.push(ZramDevice { name: name.to_owned(), is_swap: true });
+            }
+        } else if in_device_section
+            && let Some(device) = devices.last_mut()
+            && let Some((key, value)) = line.split_once('=')
+        {
             match (key.trim(), value.trim()) {
                 ("mount-point", point) if !point.is_empty() => device.is_swap = false,
                 ("fs-type", kind) if !kind.is_empty() && kind != "swap" => device.is_swap = false,
@@ -143,7 +145,6 @@ pub fn parse_zram(text: &str) -> Vec<ZramDevice> {
             }
         }
     }
-    devices.retain(|device| !device.name.is_empty());
     devices
 }
 

@@ -37,8 +37,10 @@ pub fn list_processes(proc: &Path, root: (u64, u64)) -> std::io::Result<Vec<Runn
     Ok(all)
 }
 
-/// Why the image must not be sealed now. `is_running_root`: the image is the root of this running machine, so only
-/// k3s and Muster count as obstacles, but `--this-machine` must confirm it.
+/// Why the image must not be sealed now, or `None` if it may be.
+///
+/// Any process that runs from an image prevents sealing. If the image is this running machine's own root
+/// (`is_running_root`), only k3s and Muster do, but the operator must confirm with `--this-machine`.
 pub fn refusal(
     is_running_root: bool,
     this_machine: bool,
@@ -48,8 +50,7 @@ pub fn refusal(
     let in_image: Vec<&RunningProcess> =
         processes.iter().filter(|process| process.runs_from_image && process.pid != own_pid).collect();
     if !is_running_root {
-        let process = in_image.first()?;
-        return Some(format!(
+        return in_image.first().map(|process| format!(
             "`{}` (process {}) runs from this tree; stop what runs in it and try again, nothing was changed",
             process.name, process.pid
         ));
@@ -71,11 +72,14 @@ pub fn refusal(
             process.pid
         ));
     }
-    (!this_machine).then(|| {
-        "this is the running machine's root; add --this-machine to turn it into an image: its identity, logs and \
-         keys are removed at once, and you must power it off afterwards. Nothing was changed"
-            .to_owned()
-    })
+    if !this_machine {
+        return Some(
+            "this is the running machine's root; add --this-machine to turn it into an image: its identity, logs and \
+             keys are removed at once, and you must power it off afterwards. Nothing was changed"
+                .to_owned(),
+        );
+    }
+    None
 }
 
 #[cfg(test)]

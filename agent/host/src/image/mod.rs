@@ -123,6 +123,12 @@ pub struct SealedPath {
     pub what: &'static str,
 }
 
+/// A path that sealing could not remove or replace.
+struct FailedChange {
+    path: PathBuf,
+    cause: String,
+}
+
 #[derive(Debug)]
 struct OpenImage {
     tree: ImageTree,
@@ -149,20 +155,20 @@ impl OpenImage {
         Ok(Self { tree, mounts, keep, secret, is_running_root })
     }
 
-    fn survey(&self) -> Scan {
-        let wanted = ScanOptions {
+    fn scan(&self) -> Scan {
+        let options = ScanOptions {
             keep: &self.keep,
             secret: self.secret.as_deref(),
             is_running_root: self.is_running_root,
         };
-        scan_image(&self.tree, &self.mounts, &wanted)
+        scan_image(&self.tree, &self.mounts, &options)
     }
 
-    /// Scans the image again. `failed` has each path that sealing could not change, with the cause.
-    fn verified(&self, failed: &[(PathBuf, String)]) -> Verified {
+    /// Scans the image. A violation that is among the `failed` changes is reported with the cause of that failure.
+    fn verify(&self, failed: &[FailedChange]) -> Verified {
         Verified {
             root: self.tree.root().to_owned(),
-            findings: findings(&self.survey(), failed),
+            findings: list_findings(&self.scan(), failed),
             kept: self.keep.iter().map(|row| row.name).collect(),
             volatile: self.mounts.volatile.clone(),
         }
@@ -171,7 +177,7 @@ impl OpenImage {
 
 /// Checks an image and changes nothing.
 pub fn verify(options: &ImageOptions) -> Result<Verified, ImageError> {
-    Ok(OpenImage::of(options)?.verified(&[]))
+    Ok(OpenImage::of(options)?.verify(/* failed: */ &[]))
 }
 
 /// Removes everything that must not be copied, then verifies the image. A path that cannot be removed becomes
@@ -200,6 +206,7 @@ fn seal_with_sync(
     if let Some(path) = opened.mounts.shared.first() {
         return Err(ImageError::Shared { path: path.clone() });
     }
+
     let mut done = Vec::new();
     let mut failed = Vec::new();
     // Repeat until nothing changes, because one removal, such as that of a link to a directory, can enable
@@ -207,24 +214,34 @@ fn seal_with_sync(
     for _ in 0..SCAN_LIMIT {
         let before = done.len();
         failed.clear();
-        for violation in opened.survey().violations {
+        for violation in opened.scan().violations {
             match perform(&opened.tree, &violation) {
                 Ok(Some(change)) => done.push(change),
                 Ok(None) => {}
-                Err(error) => failed.push((violation.path, chain(&error))),
+                Err(error) => failed.push(FailedChange { path: violation.path, cause: chain(&error) }),
             }
         }
         if done.len() == before {
             break;
         }
     }
-    if let Err(error) = sync(&opened.tree) {
-        // `findings` recognises a failed sync by the path `/`.
-        failed.push((PathBuf::from("/"), chain(&error)));
+    let synced = sync(&opened.tree);
+
+    let mut verified = opened.verify(&failed);
+    if let Err(error) = synced {
+        verified.findings.push(ImageFinding {
+            row: "sync",
+            class: Class::Secret,
+            path: PathBuf::from("/"),
+            more: 0,
+            what: chain(&error),
+            next: "what was removed may come back after a power cut: fix the disk and seal again".to_owned(),
+        });
     }
-    Ok(SealReport { done, verified: opened.verified(&failed) })
+    Ok(SealReport { done, verified })
 }
 
+/// Removes or replaces a violation's path. `None` if the violation is only reported.
 fn perform(tree: &ImageTree, violation: &Violation) -> Result<Option<SealedPath>, TreeError> {
     let what = match violation.act {
         SealAction::Remove => {
@@ -241,26 +258,11 @@ fn perform(tree: &ImageTree, violation: &Violation) -> Result<Option<SealedPath>
     Ok(Some(SealedPath { row: violation.row.name, path: violation.path.clone(), what }))
 }
 
-/// The findings for a scan's violations and unreadable paths, and for a failed sync.
-fn findings(survey: &Scan, failed: &[(PathBuf, String)]) -> Vec<ImageFinding> {
+/// The findings for a scan's violations and unreadable paths.
+fn list_findings(scan: &Scan, failed: &[FailedChange]) -> Vec<ImageFinding> {
     let mut all: Vec<ImageFinding> = Vec::new();
-    for violation in &survey.violations {
-        let failure =
-            failed.iter().find(|(path, _)| *path == violation.path).map(|(_, cause)| cause.as_str());
-        let (what, next) = match (violation.act, failure) {
-            (_, Some(cause)) => (cause.to_owned(), "fix that and seal again".to_owned()),
-            (SealAction::Remove | SealAction::ReplaceWith(_), None) => {
-                (violation.row.reason.to_owned(), "`muster image seal` removes it".to_owned())
-            }
-            // The text is "problem: advice", or only the kind of token that was found.
-            (SealAction::Report(text), None) => match text.split_once(": ") {
-                Some((what, next)) => (what.to_owned(), next.to_owned()),
-                None => (
-                    text.to_owned(),
-                    "take it out. Anyone who has had the image has the token: make a new one".to_owned(),
-                ),
-            },
-        };
+    for violation in &scan.violations {
+        let (what, next) = describe_violation(violation, failed);
         // Merge a row's identical findings.
         let same = |other: &&mut ImageFinding| {
             other.row == violation.row.name && other.what == what && other.next == next
@@ -272,12 +274,12 @@ fn findings(survey: &Scan, failed: &[(PathBuf, String)]) -> Vec<ImageFinding> {
                 class: violation.row.class,
                 path: violation.path.clone(),
                 more: 0,
-                what,
-                next,
+                what: what.to_owned(),
+                next: next.to_owned(),
             }),
         }
     }
-    all.extend(survey.uninspected.iter().map(|uninspected| ImageFinding {
+    all.extend(scan.uninspected.iter().map(|uninspected| ImageFinding {
         row: uninspected.row.name,
         class: uninspected.row.class,
         path: uninspected.path.clone(),
@@ -285,16 +287,22 @@ fn findings(survey: &Scan, failed: &[(PathBuf, String)]) -> Vec<ImageFinding> {
         what: uninspected.cause.clone(),
         next: "Muster cannot check this: fix it, and verify again".to_owned(),
     }));
-    let is_sync_failure = |(path, _): &&(PathBuf, String)| path.as_path() == Path::new("/");
-    all.extend(failed.iter().filter(is_sync_failure).map(|(path, cause)| ImageFinding {
-        row: "sync",
-        class: Class::Secret,
-        path: path.clone(),
-        more: 0,
-        what: cause.clone(),
-        next: "what was removed may come back after a power cut: fix the disk and seal again".to_owned(),
-    }));
     all
+}
+
+/// The problem and the advice.
+fn describe_violation<'a>(violation: &Violation, failed: &'a [FailedChange]) -> (&'a str, &'static str) {
+    if let Some(failure) = failed.iter().find(|failure| failure.path == violation.path) {
+        return (failure.cause.as_str(), "fix that and seal again");
+    }
+    let SealAction::Report(text) = violation.act else {
+        return (violation.row.reason, "`muster image seal` removes it");
+    };
+    // The text has the form "problem: advice", unless it only names the kind of token that was found.
+    match text.split_once(": ") {
+        Some((problem, advice)) => (problem, advice),
+        None => (text, "take it out. Anyone who has had the image has the token: make a new one"),
+    }
 }
 
 fn find_row_to_keep(name: &str) -> Result<&'static ImageRow, ImageError> {

@@ -85,10 +85,10 @@ use PathPattern::{
 const fn row(
     name: &'static str,
     class: Class,
-    places: &'static [PathPattern],
+    patterns: &'static [PathPattern],
     reason: &'static str,
 ) -> ImageRow {
-    ImageRow { name, class, patterns: places, reason }
+    ImageRow { name, class, patterns, reason }
 }
 
 /// The rows in sealing order, most dangerous first. The text search comes last, so that it reports nothing
@@ -352,8 +352,8 @@ impl PathPattern {
 pub fn document_table() -> String {
     let mut text = String::from("| row | kind | what `seal` removes |\n|---|---|---|\n");
     for row in ROWS {
-        let places: Vec<String> = row.patterns.iter().map(PathPattern::describe).collect();
-        let _ = writeln!(text, "| `{}` | {} | {} |", row.name, row.class.word(), places.join("; "));
+        let patterns: Vec<String> = row.patterns.iter().map(PathPattern::describe).collect();
+        let _ = writeln!(text, "| `{}` | {} | {} |", row.name, row.class.word(), patterns.join("; "));
     }
     text
 }

@@ -113,10 +113,12 @@ fn resolve_parent(tree: &ImageTree, path: &Path) -> Option<PathBuf> {
     Some(tree.canonicalize(path.parent()?).ok()??.join(path.file_name()?))
 }
 
+/// If one of its methods cannot read a path, it records that path as uninspected, and goes on as if it were absent.
 struct Scanner<'a> {
     tree: &'a ImageTree,
     mounts: &'a ImageMounts,
     options: &'a ScanOptions<'a>,
+    /// The row that is being checked. Everything that is found is recorded under it.
     row: &'static ImageRow,
     found: Scan,
     configured: ConfiguredPaths,
@@ -155,9 +157,9 @@ impl Scanner<'_> {
         self.note_failure(path, self.tree.list_entries(path)).unwrap_or_default()
     }
 
-    /// Whether a volatile mount hides the path. Unless the image is the running machine, that is reported as
-    /// unchecked.
-    fn check_hidden(&mut self, path: &Path) -> bool {
+    /// Whether a volatile mount hides the path. If so, it is also recorded as uninspected, unless the image is the
+    /// running machine.
+    fn note_if_hidden(&mut self, path: &Path) -> bool {
         if !self.mounts.is_on_volatile_mount(path) {
             return false;
         }
@@ -168,7 +170,8 @@ impl Scanner<'_> {
         true
     }
 
-    /// Reads the image's configuration. One that cannot be read is reported under the row of tokens.
+    /// Reads the image's configuration. This runs while `row` is the first row, that of tokens, so a file that cannot
+    /// be read is reported under that row.
     fn read_configuration(&mut self) {
         let mut files = vec![PathBuf::from(CONFIG_FILE)];
         for directory in CONFIG_DIRS.map(Path::new) {
@@ -196,8 +199,10 @@ impl Scanner<'_> {
                     self.require_absent(path);
                 }
             }
-            PathPattern::EmptyExcept(path, stays) => self.require_only(Path::new(path), "", stays),
-            PathPattern::NoFiles(path) => self.require_no_files(Path::new(path), 0),
+            PathPattern::EmptyExcept(path, stays) => {
+                self.require_only(Path::new(path), /* prefix: */ "", stays)
+            }
+            PathPattern::NoFiles(path) => self.require_no_files(Path::new(path), /* depth: */ 0),
             PathPattern::Blank(path) => self.require_blank(Path::new(path)),
             PathPattern::LinkTo(path, target) => self.check_link(Path::new(path), Path::new(target)),
             PathPattern::Regenerated(path, text, unit_file) => {
@@ -242,35 +247,40 @@ impl Scanner<'_> {
     }
 
     fn require_absent(&mut self, path: PathBuf) {
-        if self.check_hidden(&path) {
+        if self.note_if_hidden(&path) {
             return;
         }
         let Some(kind) = self.kind(&path) else { return };
-        if kind == EntryKind::Link && self.row.class != Class::Trace && self.check_link_target(&path) {
-            return;
+        if kind == EntryKind::Link && self.row.class != Class::Trace {
+            self.add_link_violation(path, SealAction::Remove);
+        } else {
+            self.add_violation(path, SealAction::Remove);
         }
-        self.add_violation(path, SealAction::Remove);
     }
 
-    /// Checks the target of a link that must go, and returns whether the link stays. A target file is removed first,
-    /// unless the row is about k3s's data. A target directory outside the link's own directory may hold anything, so
-    /// it is only reported, and the link stays for the next scan to find.
-    fn check_link_target(&mut self, link: &Path) -> bool {
-        let Some(real) = self.note_failure(link, self.tree.canonicalize(link)) else { return false };
-        match self.kind(&real) {
-            Some(EntryKind::File) if self.row.class != Class::K3s && !self.check_hidden(&real) => {
-                self.add_violation(real, SealAction::Remove);
-                false
+    /// Records a link that must go, and checks its target, which would otherwise stay in the image.
+    fn add_link_violation(&mut self, link: PathBuf, act: SealAction) {
+        if let Some(target) = self.note_failure(&link, self.tree.canonicalize(&link)) {
+            let is_beside_link = link.parent().is_some_and(|parent| target.starts_with(parent));
+            let is_secret_or_identity = matches!(self.row.class, Class::Secret | Class::Identity);
+            match self.kind(&target) {
+                // The file is the secret or identity itself, so it is removed before the link that leads to it.
+                Some(EntryKind::File) if is_secret_or_identity && !self.note_if_hidden(&target) => {
+                    self.add_violation(target, SealAction::Remove);
+                }
+                // A directory elsewhere may hold anything, so it is left to the operator. The link stays too, because
+                // the next scan would find nothing without it.
+                Some(EntryKind::Directory) if !is_beside_link => {
+                    self.add_violation(
+                        link,
+                        SealAction::Report("a link to a directory elsewhere: remove both"),
+                    );
+                    return;
+                }
+                _ => {}
             }
-            Some(EntryKind::Directory) if !link.parent().is_some_and(|parent| real.starts_with(parent)) => {
-                self.add_violation(
-                    link.to_owned(),
-                    SealAction::Report("a link to a directory elsewhere: remove both"),
-                );
-                true
-            }
-            _ => false,
         }
+        self.add_violation(link, act);
     }
 
     fn is_allowed(&self, path: &Path) -> bool {
@@ -282,15 +292,15 @@ impl Scanner<'_> {
             .is_some_and(|real| self.allowed_paths.iter().any(|allowed| allowed.starts_with(&real)))
     }
 
-    /// Checks a directory that may contain only `stays`. `within` is its own path, relative to the same base as
-    /// `stays`.
-    fn require_only(&mut self, path: &Path, within: &str, stays: &[&str]) {
-        if self.check_hidden(path) {
+    /// Checks a directory that may contain only `stays`, which are relative paths such as `agent/images`. `prefix` is
+    /// the part of such a path that leads to this directory, such as `agent`. It is empty at the top.
+    fn require_only(&mut self, path: &Path, prefix: &str, stays: &[&str]) {
+        if self.note_if_hidden(path) {
             return;
         }
         for entry in self.list_entries(path) {
             let name = entry.name.to_string_lossy();
-            let relative = if within.is_empty() { name.into_owned() } else { format!("{within}/{name}") };
+            let relative = if prefix.is_empty() { name.into_owned() } else { format!("{prefix}/{name}") };
             let child = path.join(&entry.name);
             if stays.contains(&relative.as_str()) || self.is_allowed(&child) {
                 continue;
@@ -308,46 +318,56 @@ impl Scanner<'_> {
 
     /// Checks k3s's configuration directory. An operator's own settings may stay, as long as they hold no secret.
     fn check_k3s_settings(&mut self, path: &Path) {
-        match self.kind(path) {
-            None => return,
-            Some(EntryKind::Directory) if self.check_hidden(path) => return,
-            Some(EntryKind::Directory) => {}
-            Some(_) => return self.require_absent(path.to_owned()),
+        let Some(kind) = self.kind(path) else { return };
+        if kind != EntryKind::Directory {
+            self.require_absent(path.to_owned());
+            return;
+        }
+        if self.note_if_hidden(path) {
+            return;
         }
         for entry in self.list_entries(path) {
             let child = path.join(&entry.name);
-            if entry.name == "registries.yaml" && entry.kind != EntryKind::Directory {
+            let is_directory = entry.kind == EntryKind::Directory;
+            // The row `registry-login` checks this file.
+            if entry.name == "registries.yaml" && !is_directory {
                 continue;
             }
-            // Each file comes with whether it may stay if it holds no secret.
-            let files = if entry.name == "config.yaml.d" && entry.kind == EntryKind::Directory {
-                self.list_entries(&child)
-                    .into_iter()
-                    .map(|drop_in| (child.join(drop_in.name), drop_in.kind == EntryKind::File))
-                    .collect()
-            } else {
-                let is_configured = self.configured.paths.iter().any(|path| path_in_image(path) == child);
-                // The config.yaml that Muster writes begins with `MARK`.
-                let is_operators_file = entry.name == "config.user.yaml"
-                    || (entry.name == "config.yaml"
-                        && !self.file_matches(&child, |bytes| bytes.starts_with(MARK.as_bytes())));
-                vec![(child, (is_configured || is_operators_file) && entry.kind == EntryKind::File)]
-            };
-            for (file, may_stay) in files {
-                if !may_stay || self.file_matches(&file, secrets::k3s_secret_in) {
-                    self.require_absent(file);
+            if entry.name == "config.yaml.d" && is_directory {
+                for drop_in in self.list_entries(&child) {
+                    self.require_file_without_secret(child.join(&drop_in.name), drop_in.kind);
                 }
+                continue;
             }
+            let is_operators_config = match entry.name.to_str() {
+                Some("config.user.yaml") => true,
+                // The config.yaml that Muster writes begins with `MARK`.
+                Some("config.yaml") => !self.file_matches(&child, |bytes| bytes.starts_with(MARK.as_bytes())),
+                _ => false,
+            };
+            let is_named_by_configuration =
+                self.configured.paths.iter().any(|path| path_in_image(path) == child);
+            if is_operators_config || is_named_by_configuration {
+                self.require_file_without_secret(child, entry.kind);
+            } else {
+                self.require_absent(child);
+            }
+        }
+    }
+
+    fn require_file_without_secret(&mut self, path: PathBuf, kind: EntryKind) {
+        if kind != EntryKind::File || self.file_matches(&path, secrets::k3s_secret_in) {
+            self.require_absent(path);
         }
     }
 
     /// Whether a file matches. One that cannot be read is reported, and stays.
-    fn file_matches(&mut self, path: &Path, what: fn(&[u8]) -> bool) -> bool {
-        self.note_failure(path, self.tree.read(path, TOKEN_SEARCH_BYTES)).is_some_and(|bytes| what(&bytes))
+    fn file_matches(&mut self, path: &Path, test: fn(&[u8]) -> bool) -> bool {
+        self.note_failure(path, self.tree.read(path, TOKEN_SEARCH_BYTES)).is_some_and(|bytes| test(&bytes))
     }
 
     fn require_no_files(&mut self, path: &Path, depth: usize) {
-        if self.check_hidden(path) {
+        if self.note_if_hidden(path) {
             return;
         }
         if depth > DEPTH_LIMIT {
@@ -372,22 +392,19 @@ impl Scanner<'_> {
     fn require_blank(&mut self, path: &Path) {
         // systemd follows a link there, so its target counts.
         let Some(real) = self.note_failure(path, self.tree.canonicalize(path)) else { return };
-        if self.check_hidden(&real) {
+        if self.note_if_hidden(&real) {
             return;
         }
         // If the link leads to a file into which another row writes a text, the two rows would overwrite each other
         // forever. So replace the link itself with an empty file.
         if self.is_regenerated(&real) {
-            return self.add_violation(path.to_owned(), SealAction::ReplaceWith(""));
+            self.add_violation(path.to_owned(), SealAction::ReplaceWith(""));
+            return;
         }
-        match self.kind(&real) {
-            None => return,
-            Some(EntryKind::File) => {}
-            // A bind mount of a file, or a device in the place of the file.
-            Some(_) => {
-                return self
-                    .add_uninspected(&real, "it is not a regular file; put an empty one there".to_owned());
-            }
+        let Some(kind) = self.kind(&real) else { return };
+        if kind != EntryKind::File {
+            self.add_uninspected(&real, "it is not a regular file; put an empty one there".to_owned());
+            return;
         }
         let Some(bytes) = self.note_failure(&real, self.tree.read(&real, SMALL_FILE_BYTES)) else { return };
         if !matches!(bytes.as_slice(), b"" | b"uninitialized" | b"uninitialized\n") {
@@ -410,11 +427,12 @@ impl Scanner<'_> {
     fn check_link(&mut self, path: &Path, target: &Path) {
         let Some(kind) = self.kind(path) else { return };
         if kind == EntryKind::Link {
-            let real = self.tree.canonicalize(path);
-            let real = self.note_failure(path, real);
+            let real = self.note_failure(path, self.tree.canonicalize(path));
             let real_target = self.tree.canonicalize(target).ok().flatten();
-            let link_target = self.tree.target(path).ok().flatten();
-            if (real.is_some() && real == real_target) || link_target.as_deref() == Some(target) {
+            let resolves_to_target = real.is_some() && real == real_target;
+            // If the target does not exist, only the text of the link can be compared.
+            let names_target = self.tree.target(path).ok().flatten().as_deref() == Some(target);
+            if resolves_to_target || names_target {
                 return;
             }
         }
@@ -425,19 +443,20 @@ impl Scanner<'_> {
     fn check_regenerated(&mut self, path: &Path, text: &'static str, unit_file: &Path) {
         let Some(kind) = self.kind(path) else { return };
         if self.kind(unit_file).is_some() {
-            return self.require_absent(path.to_owned());
+            self.require_absent(path.to_owned());
+            return;
         }
-        let read = self.tree.read(path, SMALL_FILE_BYTES);
-        let has_text =
-            kind == EntryKind::File && self.note_failure(path, read).as_deref() == Some(text.as_bytes());
-        if !has_text {
-            if kind == EntryKind::Link && self.check_link_target(path) {
-                return;
+        let replace = SealAction::ReplaceWith(text);
+        match kind {
+            EntryKind::File => {
+                let content = self.note_failure(path, self.tree.read(path, SMALL_FILE_BYTES));
+                if content.as_deref() != Some(text.as_bytes()) {
+                    self.add_violation(path.to_owned(), replace);
+                }
             }
-            self.add_violation(
-                path.to_owned(),
-                if kind == EntryKind::Directory { SealAction::Remove } else { SealAction::ReplaceWith(text) },
-            );
+            EntryKind::Link => self.add_link_violation(path.to_owned(), replace),
+            EntryKind::Other => self.add_violation(path.to_owned(), replace),
+            EntryKind::Directory => self.add_violation(path.to_owned(), SealAction::Remove),
         }
     }
 
@@ -476,6 +495,7 @@ impl Scanner<'_> {
 
     /// Walks the image, and searches its files for tokens and for the secret of `--secret-file`.
     fn search_for_tokens(&mut self) {
+        // Each directory that is still to be searched, with its depth.
         let mut todo: BTreeMap<PathBuf, usize> =
             SEARCHED_IN_USR.iter().chain(&["/"]).map(|path| (PathBuf::from(path), 0)).collect();
         let mut visited: BTreeSet<PathBuf> = BTreeSet::new();
@@ -492,11 +512,11 @@ impl Scanner<'_> {
             }
             for entry in self.list_entries(&directory) {
                 let child = directory.join(&entry.name);
-                let skipped =
+                let is_system_directory =
                     directory == Path::new("/") && NOT_SEARCHED.iter().any(|name| entry.name == *name);
                 match entry.kind {
                     // With a known secret the whole image is searched.
-                    EntryKind::Directory if !skipped || self.options.secret.is_some() => {
+                    EntryKind::Directory if !is_system_directory || self.options.secret.is_some() => {
                         todo.insert(child, depth + 1);
                     }
                     EntryKind::File if entry.size > 0 => self.search_file(&child, entry.size),
@@ -507,29 +527,29 @@ impl Scanner<'_> {
     }
 
     fn search_file(&mut self, path: &Path, size: u64) {
-        // Skip large files, such as k3s's binaries and images, unless a known secret is searched for.
-        if self.options.secret.is_none() && size > TOKEN_SEARCH_BYTES {
+        if let Some(secret) = self.options.secret
+            && self.file_contains(path, secret)
+        {
+            self.add_violation(path.to_owned(), SealAction::Report("the secret of --secret-file: remove it"));
             return;
         }
-        let in_usr = path.starts_with("/usr") && !SEARCHED_IN_USR.iter().any(|dir| path.starts_with(dir));
-        if let Some(secret) = self.options.secret {
-            let file_matches = self.tree.file(path).and_then(|file| {
-                let Some(file) = file else { return Ok(None) };
-                secrets::stream_holds(file, secret).map(Some).map_err(|source| TreeError::read(path, source))
-            });
-            if self.note_failure(path, file_matches) == Some(true) {
-                return self.add_violation(
-                    path.to_owned(),
-                    SealAction::Report("the secret of --secret-file: remove it"),
-                );
-            }
+        // Tokens are not searched for in most of `/usr`, nor in large files such as k3s's binaries and images.
+        let is_system_file =
+            path.starts_with("/usr") && !SEARCHED_IN_USR.iter().any(|dir| path.starts_with(dir));
+        if is_system_file || size > TOKEN_SEARCH_BYTES {
+            return;
         }
-        if !in_usr && size <= TOKEN_SEARCH_BYTES {
-            let bytes = self.note_failure(path, self.tree.read(path, TOKEN_SEARCH_BYTES));
-            if let Some(what) = bytes.as_deref().and_then(secrets::token_in) {
-                self.add_violation(path.to_owned(), SealAction::Report(what));
-            }
+        let Some(bytes) = self.note_failure(path, self.tree.read(path, TOKEN_SEARCH_BYTES)) else { return };
+        if let Some(kind_of_token) = secrets::token_in(&bytes) {
+            self.add_violation(path.to_owned(), SealAction::Report(kind_of_token));
         }
+    }
+
+    /// Whether a file of any size contains the secret.
+    fn file_contains(&mut self, path: &Path, secret: &[u8]) -> bool {
+        let Some(file) = self.note_failure(path, self.tree.file(path)) else { return false };
+        let outcome = secrets::stream_holds(file, secret).map_err(|source| TreeError::read(path, source));
+        self.note_failure(path, outcome.map(Some)) == Some(true)
     }
 }
 

@@ -186,11 +186,11 @@ fn a_seal_that_was_cut_off_is_found_out_and_goes_on_where_it_ended() {
     let whole = used_machine();
     seal(&order(whole.path())).unwrap();
     let wanted = snapshot(whole.path());
-    let count = OpenImage::of(&order(used_machine().path())).unwrap().survey().violations.len();
+    let count = OpenImage::of(&order(used_machine().path())).unwrap().scan().violations.len();
     for cut in 0..count {
         let image = used_machine();
         let opened = OpenImage::of(&order(image.path())).unwrap();
-        for offence in &opened.survey().violations[..cut] {
+        for offence in &opened.scan().violations[..cut] {
             perform(&opened.tree, offence).unwrap();
         }
         assert_ne!(verify(&order(image.path())).unwrap().findings, [], "cut off after {cut} of {count}");

@@ -28,37 +28,37 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostRequirements) 
     // `live` is `None` when an OS image is prepared, so each `live?` leaves out a row that needs a running machine.
     let live = facts.live.as_ref();
     let to_finding = |(detail, next): &(String, &str)| RowResult::missing(detail, *next);
-    let memory = |live: &LiveFacts, least| {
-        require_at_least(&live.memory_kib.as_ref().map(|kib| kib / 1024), least, "MiB of memory")
-    };
     match check {
         Check::NmCloudSetup => nm_cloud_setup(files),
         Check::Multipath => runtime::multipath(files, wanted),
         Check::MachineId => unless_duplicate(machine::judge_machine_id(facts), Rule::MachineIdShared, wanted),
         Check::Configuration => measured::judge_configuration(wanted),
-        Check::FastFailover => wanted.lacks_fast_failover.then(|| {
-            RowResult::missing(
-                "fast failover is off, so requests go to a dead machine for about a minute",
-                "this replaces the pods of Traefik and CoreDNS once: muster config set healing.fast-failover on",
-            )
-        }),
+        Check::FastFailover => fast_failover(wanted),
         Check::OddServers => measured::judge_server_count(wanted),
-        Check::OtherK3s => other_k3s(live?, wanted),
-        Check::NodeAddress => live.and(wanted.no_address.as_ref()).map(to_finding),
-        Check::FloatingAddress => live.and(wanted.floating_address_conflict.as_ref()).map(to_finding),
-        Check::MemoryReserve => live.and(wanted.missing_reserve).map(machine::report_missing_reserve),
         Check::AutomaticReboot => machine::judge_automatic_reboot(facts, wanted),
         Check::SudoPath => machine::judge_sudo_path(facts),
-        Check::Discarded => live.and(wanted.discarded_data_size.as_ref()).map(|aside| {
-            RowResult::missing(
-                format!("data that was moved aside takes {aside}"),
-                "muster discarded lists it; muster discarded --remove --yes removes all but the newest",
-            )
-        }),
+
+        // These report what the caller has found out about a running machine, so they do not apply to an image.
+        Check::NodeAddress
+        | Check::FloatingAddress
+        | Check::MemoryReserve
+        | Check::Discarded
+        | Check::ServerFiles
+            if live.is_none() =>
+        {
+            None
+        }
+        Check::NodeAddress => wanted.no_address.as_ref().map(to_finding),
+        Check::FloatingAddress => wanted.floating_address_conflict.as_ref().map(to_finding),
+        Check::MemoryReserve => wanted.missing_reserve.map(machine::report_missing_reserve),
+        Check::Discarded => discarded_data(wanted),
+        Check::ServerFiles => server_files(wanted),
+
+        Check::OtherK3s => other_k3s(live?, wanted),
         Check::Executable => Some(executable(live?, wanted)),
         Check::Snapshotter => runtime::snapshotter(live?, wanted),
         Check::ContainerdTemplate => runtime::containerd_template(live?, wanted),
-        Check::Programs => programs(live?, wanted),
+        Check::Programs => binary_directory(live?, wanted),
         Check::KernelMessages => kernel_messages(live?, wanted),
         Check::DefaultRoute => Some(default_route(live?, wanted)),
         Check::NetworkOverlap => networks::judge_overlap(live?, wanted),
@@ -68,38 +68,34 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostRequirements) 
         Check::Memory(least) => Some(memory(live?, least)),
         Check::ServerMemory => Some(memory(live?, wanted.limits.min_memory_mib)),
         Check::Processors(least) => {
-            Some(require_at_least(&live?.cpus.clone().map(u64::from), u64::from(least), "processors online"))
+            let processors = live?.cpus.clone().map(u64::from);
+            Some(require_at_least(&processors, u64::from(least), "processors online"))
         }
         Check::Clock => Some(clock(live?)),
         Check::CgroupControllers => Some(controllers(live?)),
         Check::CgroupVersion => Some(cgroup_version(live?, wanted)),
         Check::Vxlan => modules::vxlan(files, live?, wanted),
         Check::FlannelInterface => networks::judge_flannel_interface(live?, wanted),
-        Check::ServerFiles if wanted.missing_server_files.is_empty() => None,
-Check::ServerFiles => live.map(|_| {
-            RowResult::missing(
-                format!("this machine cannot be a server without {}", wanted.missing_server_files.join(", ")),
-                "copy that from a server, or set role = \"agent\"",
-            )
-        }),
         Check::Iptables => Some(modules::iptables(files, live?, wanted)),
-        // Skip the ports if a k3s runs here: they are either Muster's own, or the row `other-k3s` reports them all
-        // at once.
-        Check::Port(..) if wanted.k3s_runs || live?.k3s.yes().is_some() => None,
-        Check::Port(protocol, port) => Some(port_is_free(protocol, port, live?, wanted)),
+        Check::Port(protocol, port) => k3s_port(protocol, port, live?, wanted),
         Check::ShadowedPorts => shadowed_ports::judge(live?, wanted),
-        Check::GossipPort => Some(port_is_free(Protocol::Udp, wanted.gossip_port?, live?, wanted)),
-        Check::RouterAdvertisements if !wanted.ipv6 => None,
-Check::RouterAdvertisements => advertisements(live?),
+        Check::GossipPort => {
+            let port = wanted.gossip_port?;
+            Some(require_free_port(Protocol::Udp, port, live?, wanted))
+        }
+        Check::RouterAdvertisements => router_advertisements(live?, wanted),
         Check::ReversePath => reverse_path(live?, wanted),
         Check::NameServers => name_servers(live?, wanted),
         Check::Selinux => selinux(files, live?, wanted),
         Check::AppArmor => apparmor(files, live?),
         Check::OpenFiles => machine::judge_open_files(live?),
         Check::Mtu => machine::judge_mtu(live?, wanted),
-        Check::ProductUuid => unless_duplicate(machine::judge_product_uuid(live?), Rule::ProductUuidShared, wanted),
+        Check::ProductUuid => {
+            unless_duplicate(machine::judge_product_uuid(live?), Rule::ProductUuidShared, wanted)
+        }
         Check::HardwareAddress => {
-            unless_duplicate(machine::judge_hardware_address(live?, wanted), Rule::HardwareAddressShared, wanted)
+            let judged = machine::judge_hardware_address(live?, wanted);
+            unless_duplicate(judged, Rule::HardwareAddressShared, wanted)
         }
         Check::DiskLatency
         | Check::DiskFree
@@ -107,7 +103,11 @@ Check::RouterAdvertisements => advertisements(live?),
         | Check::TimeOffset
         | Check::Certificates
         | Check::PathMtu
-        | Check::Peers(_) => measured::judge(check, facts.examined.as_ref()?, live?, wanted),
+        | Check::Peers(_) => {
+            // These rows are left out unless the slow checks were made.
+            let slow_results = facts.examined.as_ref()?;
+            measured::judge(check, slow_results, live?, wanted)
+        }
     }
 }
 
@@ -118,6 +118,34 @@ fn unless_duplicate(judged: Option<RowResult>, rule: Rule, wanted: &HostRequirem
         Some(why) => Some(RowResult::missing(why.detail.clone(), why.next.clone())),
         None => judged,
     }
+}
+
+fn fast_failover(wanted: &HostRequirements) -> Option<RowResult> {
+    if !wanted.lacks_fast_failover {
+        return None;
+    }
+    Some(RowResult::missing(
+        "fast failover is off, so requests go to a dead machine for about a minute",
+        "this replaces the pods of Traefik and CoreDNS once: muster config set healing.fast-failover on",
+    ))
+}
+
+fn discarded_data(wanted: &HostRequirements) -> Option<RowResult> {
+    let size = wanted.discarded_data_size.as_ref()?;
+    Some(RowResult::missing(
+        format!("data that was moved aside takes {size}"),
+        "muster discarded lists it; muster discarded --remove --yes removes all but the newest",
+    ))
+}
+
+fn server_files(wanted: &HostRequirements) -> Option<RowResult> {
+    if wanted.missing_server_files.is_empty() {
+        return None;
+    }
+    Some(RowResult::missing(
+        format!("this machine cannot be a server without {}", wanted.missing_server_files.join(", ")),
+        "copy that from a server, or set role = \"agent\"",
+    ))
 }
 
 /// Reports a k3s that runs here while the ledger records no k3s data.
@@ -142,11 +170,10 @@ fn executable(live: &LiveFacts, wanted: &HostRequirements) -> RowResult {
     let Some(mount) = try_fact!(live.noexec) else { return RowResult::ok("k3s can run its binaries") };
     let remount = format!("mount {mount} without noexec (/etc/fstab)");
     // Do not suggest another data directory once k3s runs, because its data cannot move.
-    let next = match wanted.k3s_runs {
-        true => remount,
-        false => {
-            format!("{remount}, give {place} a file system of its own, or set k3s.data-dir to another place")
-        }
+    let next = if wanted.k3s_runs {
+        remount
+    } else {
+        format!("{remount}, give {place} a file system of its own, or set k3s.data-dir to another place")
     };
     RowResult::missing(
         format!("{mount} is mounted with noexec, and k3s runs its binaries from {place}"),
@@ -156,7 +183,7 @@ fn executable(live: &LiveFacts, wanted: &HostRequirements) -> RowResult {
 
 /// Checks that there is a writable place for the k3s binary, if `/usr/local/bin` is read-only and k3s does not run
 /// yet.
-fn programs(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
+fn binary_directory(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
     if wanted.k3s_runs {
         return None;
     }
@@ -215,6 +242,11 @@ fn host_name(live: &LiveFacts, wanted: &HostRequirements) -> RowResult {
         Known::Yes(_) | Known::Absent => RowResult::missing("the host has no name", NAME_THE_NODE),
         Known::Unknown(unread) => RowResult::unknown(unread),
     }
+}
+
+fn memory(live: &LiveFacts, least_mib: u64) -> RowResult {
+    let memory_mib = live.memory_kib.as_ref().map(|kib| kib / 1024);
+    require_at_least(&memory_mib, least_mib, "MiB of memory")
 }
 
 fn require_at_least(amount: &Known<u64>, least: u64, unit: &str) -> RowResult {
@@ -295,7 +327,20 @@ fn cgroup_version(live: &LiveFacts, wanted: &HostRequirements) -> RowResult {
     }
 }
 
-fn port_is_free(protocol: Protocol, port: u16, live: &LiveFacts, wanted: &HostRequirements) -> RowResult {
+fn k3s_port(protocol: Protocol, port: u16, live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
+    // A running k3s holds its ports. Either it is Muster's own, or the row `other-k3s` reports it.
+    if wanted.k3s_runs || live.k3s.yes().is_some() {
+        return None;
+    }
+    Some(require_free_port(protocol, port, live, wanted))
+}
+
+fn require_free_port(
+    protocol: Protocol,
+    port: u16,
+    live: &LiveFacts,
+    wanted: &HostRequirements,
+) -> RowResult {
     let mut listeners = try_fact!(live.listeners).into_iter().flatten();
     let holds = |listener: &&Listener| listener.protocol == protocol && listener.port == port;
     let Some(listener) = listeners.find(holds) else { return RowResult::ok("free") };
@@ -319,7 +364,10 @@ fn port_is_free(protocol: Protocol, port: u16, live: &LiveFacts, wanted: &HostRe
 
 /// Checks interfaces that learn their IPv6 default route from router advertisements. They lose it when forwarding
 /// is switched on, unless `accept_ra` is 2.
-fn advertisements(live: &LiveFacts) -> Option<RowResult> {
+fn router_advertisements(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
+    if !wanted.ipv6 {
+        return None;
+    }
     // The route may be lost already, but the network may also have no IPv6 router, so this is only a warning.
     if live.route6.is_absent() && live.uplink_accept_ra.yes().is_some_and(|accept| accept.trim() == "1") {
         let uplink = live.route4.yes()?;
@@ -347,31 +395,31 @@ fn advertisements(live: &LiveFacts) -> Option<RowResult> {
 /// Checks that reverse-path filtering is not strict. The kernel uses the larger of the `all` value and the
 /// interface's own; 1 is strict, and 2 is loose.
 fn reverse_path(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
-    let all = live.sysctls.get(LiveFacts::RP_FILTER)?;
-    let interface_key =
-        machine::interface_name(live, wanted).map(|name| format!("net.ipv4.conf.{name}.rp_filter"));
+    let global_value = live.sysctls.get(LiveFacts::RP_FILTER)?;
     let interface_value = machine::node_interface(live, wanted).and_then(|(_, link)| link.rp_filter.clone());
-    if [all, &interface_value].into_iter().any(|value| value.yes().is_some_and(|value| value == "2")) {
+    let is_loose = |value: &Known<String>| value.yes().is_some_and(|value| value == "2");
+    let is_strict = |value: &Known<String>| value.yes().is_some_and(|value| value == "1");
+    let advice = "set it to 2 (loose) where the host has several interfaces";
+
+    if is_loose(global_value) || is_loose(&interface_value) {
         return Some(RowResult::ok("loose"));
     }
-    let strict = |value: &Known<String>| value.yes().is_some_and(|value| value == "1");
-    let key = match interface_key {
-        _ if strict(all) => LiveFacts::RP_FILTER.to_owned(),
-        Some(key) if strict(&interface_value) => key,
-        _ => {
-            return Some(match (all, &interface_value) {
-                (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => RowResult::unknown(unread),
-                _ => RowResult::ok("not strict"),
-            });
-        }
-    };
-    Some(RowResult::missing(
-        format!("{key} is 1 (strict)"),
-        "set it to 2 (loose) where the host has several interfaces",
-    ))
+    if is_strict(global_value) {
+        return Some(RowResult::missing(format!("{} is 1 (strict)", LiveFacts::RP_FILTER), advice));
+    }
+    if is_strict(&interface_value)
+        && let Some(name) = machine::interface_name(live, wanted)
+    {
+        return Some(RowResult::missing(format!("net.ipv4.conf.{name}.rp_filter is 1 (strict)"), advice));
+    }
+    Some(match (global_value, &interface_value) {
+        (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => RowResult::unknown(unread),
+        _ => RowResult::ok("not strict"),
+    })
 }
 
 fn name_servers(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
+    // From v1.33.4 on, k3s accepts the name server that several clouds have at 169.254.169.254.
     let accepts_cloud_resolvers =
         minor_and_patch(&wanted.k3s_version).is_some_and(|version| version >= (33, 4));
     let Some(files) = try_fact!(live.name_servers).filter(|files| !files.is_empty()) else {
@@ -406,7 +454,8 @@ fn nm_cloud_setup(files: &FileFacts) -> Option<RowResult> {
 }
 
 fn selinux(files: &FileFacts, live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
-    if !*try_fact!(live.selinux)? {
+    let is_enforcing = *try_fact!(live.selinux)?;
+    if !is_enforcing {
         return Some(RowResult::ok("permissive"));
     }
     if try_fact!(files.selinux_policy).is_some() {
@@ -437,8 +486,9 @@ fn selinux_data_dir(wanted: &HostRequirements) -> RowResult {
 /// next boot.
 fn install_policy(files: &FileFacts) -> String {
     let os = files.os.yes();
-    let (id, version, pretty) =
-        os.map_or(("", "", ""), |os| (os.id.as_str(), os.version.as_str(), os.pretty.as_str()));
+    let id = os.map_or("", |os| os.id.as_str());
+    let version = os.map_or("", |os| os.version.as_str());
+    let pretty = os.map_or("", |os| os.pretty.as_str());
     if id.contains("micro") {
         return "transactional-update pkg install k3s-selinux && reboot".to_owned();
     }
@@ -446,7 +496,7 @@ fn install_policy(files: &FileFacts) -> String {
         return "zypper install k3s-selinux".to_owned();
     }
     let is_image_based = ["CoreOS", "IoT", "Atomic", "Silverblue"].iter().any(|word| pretty.contains(word));
-    let (place, install) = if is_image_based {
+    let (repository, install) = if is_image_based {
         ("coreos", "rpm-ostree install k3s-selinux && reboot")
     } else if id == "fedora" || version.starts_with('8') {
         ("centos/8", "dnf install k3s-selinux")
@@ -454,7 +504,7 @@ fn install_policy(files: &FileFacts) -> String {
         ("centos/9", "dnf install k3s-selinux")
     };
     format!(
-        "printf '[k3s]\\nname=k3s\\nbaseurl=https://rpm.rancher.io/k3s/stable/common/{place}/noarch\\ngpgcheck=1\\n\
+        "printf '[k3s]\\nname=k3s\\nbaseurl=https://rpm.rancher.io/k3s/stable/common/{repository}/noarch\\ngpgcheck=1\\n\
          gpgkey=https://rpm.rancher.io/public.key\\n' > /etc/yum.repos.d/k3s.repo && {install}"
     )
 }

@@ -3,7 +3,7 @@
 
 mod advice;
 
-use muster_core::types::Known;
+use muster_core::types::{Known, Unread};
 
 use super::managed_file::managed_file;
 use super::{HostAct, HostRequirements, HostVerdict, RowResult, node_networks};
@@ -17,64 +17,95 @@ pub(super) fn judge(facts: &HostFacts, wanted: &HostRequirements) -> Option<RowR
     let has_firewalld =
         try_fact!(files.enabled_units).is_some_and(|enabled| enabled.contains("firewalld.service"));
     let has_ufw = try_fact!(files.ufw).is_some();
-    // Some ports are opened only to the nodes. An OS image has no `live` facts, so those ports are opened at boot.
-    let live = if wanted.ports_to_open.is_some() { facts.live.as_ref() } else { None };
-    let nodes = match live.map(|live| node_networks::list(live, wanted)).transpose() {
-        Ok(nodes) => nodes.unwrap_or_default(),
+    let needed = match find_needed_ports(facts, wanted) {
+        Ok(needed) => needed,
         Err(unread) => return Some(RowResult::unknown(&unread)),
     };
-    let ports = wanted.ports_to_open.clone().map(|ports| OpenPorts { nodes, ..ports });
-    let ports = ports.as_ref();
-    let mut parts = Vec::new();
+
+    let mut results = Vec::new();
     if wanted.open_firewall
-        && let Some(ports) = ports
+        && let Some(needed) = &needed
     {
         if has_firewalld {
-            let policies = FIREWALLD_FILES.iter().zip(&files.firewalld_policies);
-            for ((path, before), text) in policies.zip(render::firewalld_policies(ports)) {
-                let unreadable_input = None;
-                parts.push(managed_file(path, before, Some(text), facts.owner, unreadable_input));
-            }
+            results.extend(plan_firewalld_policies(facts, needed));
         }
         if has_ufw {
-            parts.push(plan_ufw_rules(facts, &ports.ufw_rules()));
+            results.push(plan_ufw_rules(facts, &needed.ufw_rules()));
         }
     }
-    match &files.firewalls {
-        Known::Unknown(unread) => parts.push(RowResult::unknown(unread)),
-        saved => {
-            for rules in saved.yes().into_iter().flatten() {
-                let can_open = matches!(rules.firewall, Firewall::Ufw | Firewall::Firewalld);
-                let is_opened_by_muster = can_open && wanted.open_firewall && ports.is_some();
-                if !is_opened_by_muster {
-                    parts.extend(advice::judge(rules, ports, live, wanted));
-                }
-            }
+    results.extend(advise_on_unopened_firewalls(facts, needed.as_ref(), wanted));
+
+    let has_firewall = has_ufw || has_firewalld || !results.is_empty();
+    if has_firewall {
+        Some(merge_results(results))
+    } else if wanted.open_firewall {
+        Some(RowResult::ok("nothing to open: neither ufw nor firewalld is on"))
+    } else {
+        None
+    }
+}
+
+/// The ports to open, with the nodes to which some of them are limited. `None` while the configuration is unknown.
+fn find_needed_ports(facts: &HostFacts, wanted: &HostRequirements) -> Result<Option<OpenPorts>, Unread> {
+    let Some(ports) = wanted.ports_to_open.clone() else { return Ok(None) };
+    let nodes = match &facts.live {
+        Some(live) => node_networks::list(live, wanted)?,
+        // An OS image knows no nodes, so the ports that only nodes may reach are opened at boot.
+        None => Default::default(),
+    };
+    Ok(Some(OpenPorts { nodes, ..ports }))
+}
+
+/// Tells the operator what is missing in each firewall that Muster does not open itself.
+fn advise_on_unopened_firewalls(
+    facts: &HostFacts,
+    needed: Option<&OpenPorts>,
+    wanted: &HostRequirements,
+) -> Vec<RowResult> {
+    let firewalls = match &facts.files.firewalls {
+        Known::Yes(firewalls) => firewalls,
+        Known::Absent => return Vec::new(),
+        Known::Unknown(unread) => return vec![RowResult::unknown(unread)],
+    };
+    let mut results = Vec::new();
+    for rules in firewalls {
+        let can_open = matches!(rules.firewall, Firewall::Ufw | Firewall::Firewalld);
+        let is_opened_by_muster = can_open && wanted.open_firewall && needed.is_some();
+        if !is_opened_by_muster {
+            results.extend(advice::judge(rules, needed, facts.live.as_ref(), wanted));
         }
     }
-    if parts.is_empty() && !has_ufw && !has_firewalld {
-        return wanted
-            .open_firewall
-            .then(|| RowResult::ok("nothing to open: neither ufw nor firewalld is on"));
-    }
-    Some(merge_results(parts.into_iter()))
+    results
 }
 
 /// Merges the results of all firewalls into one. `Unknown` wins over `Missing`, and `Missing` over `Ok`.
-fn merge_results(parts: impl Iterator<Item = RowResult>) -> RowResult {
-    let (mut merged, mut details) = (RowResult::ok(""), Vec::new());
-    for part in parts {
-        if part.verdict != HostVerdict::Ok {
-            details.push(part.detail);
+fn merge_results(results: Vec<RowResult>) -> RowResult {
+    let mut merged = RowResult::ok("open for k3s");
+    let mut problems = Vec::new();
+    for result in results {
+        if result.verdict != HostVerdict::Ok {
+            problems.push(result.detail);
             if merged.verdict != HostVerdict::Unknown {
-                merged.verdict = part.verdict;
+                merged.verdict = result.verdict;
             }
         }
-        merged.steps.extend(part.steps);
-        merged.findings.extend(part.findings);
+        merged.steps.extend(result.steps);
+        merged.findings.extend(result.findings);
     }
-    merged.detail = if details.is_empty() { "open for k3s".to_owned() } else { details.join("; ") };
+    if !problems.is_empty() {
+        merged.detail = problems.join("; ");
+    }
     merged
+}
+
+fn plan_firewalld_policies(facts: &HostFacts, needed: &OpenPorts) -> Vec<RowResult> {
+    let current_files = FIREWALLD_FILES.iter().zip(&facts.files.firewalld_policies);
+    let mut results = Vec::new();
+    for ((path, before), text) in current_files.zip(render::firewalld_policies(needed)) {
+        let unreadable_input = None;
+        results.push(managed_file(path, before, Some(text), facts.owner, unreadable_input));
+    }
+    results
 }
 
 /// Plans the ufw rules that are missing. Only when all are there does it plan to delete outdated rules.
@@ -98,13 +129,12 @@ fn plan_ufw_rules(facts: &HostFacts, rules: &[String]) -> RowResult {
 
 /// Plans to delete Muster's own ufw rules that open VXLAN or etcd to others than the current nodes.
 fn plan_ufw_deletions(facts: &HostFacts, rules: &[String]) -> RowResult {
-    let musters_rules = try_fact!(facts.files.ufw_muster_rules);
-    // ufw cannot change the rules of an OS image.
-    let deletable = if facts.live.is_some() { musters_rules } else { None };
-    let surplus =
-        deletable.into_iter().flatten().filter(|rule| opens_node_only_port(rule) && !rules.contains(rule));
+    let musters_rules = try_fact!(facts.files.ufw_muster_rules).into_iter().flatten();
+    let surplus = musters_rules.filter(|rule| opens_node_only_port(rule) && !rules.contains(rule));
     let steps: Vec<HostAct> = surplus.map(|rule| HostAct::UfwDelete { rule: rule.clone() }).collect();
-    if steps.is_empty() {
+    // ufw cannot change the rules of an OS image.
+    let is_image = facts.live.is_none();
+    if steps.is_empty() || is_image {
         return RowResult::ok("ufw has every rule");
     }
     RowResult::with_steps("ufw admits others than the nodes to VXLAN or etcd", steps)

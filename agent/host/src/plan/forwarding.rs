@@ -1,7 +1,7 @@
 //! Finds the sysctls that leave IP forwarding off where k3s needs it.
 //!
-//! Forwarding has one switch for all interfaces, one for each, and a default for new ones. A packet is forwarded
-//! if the switch of its incoming interface is on. Writing the switch for all also sets every other one, but only
+//! Forwarding has a global switch, one for each interface, and a default for new interfaces. A packet is forwarded
+//! if the switch of its incoming interface is on. Writing the global switch also sets every other one, but only
 //! when its own value changes.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use super::{HostRequirements, machine};
 use crate::probe::is_bridge_of_pods;
 use crate::{LiveFacts, SysctlFile};
 
-/// `key` is the switch for all interfaces, here and below: `FORWARDING`, or its IPv6 counterpart.
+/// `key` is the global switch, here and below: `FORWARDING`, or its IPv6 counterpart.
 fn family(key: &str) -> &'static str {
     if key == FORWARDING { "ipv4" } else { "ipv6" }
 }
@@ -44,48 +44,78 @@ pub(crate) fn list_disabled_among(
     switches.iter().filter(is_off).map(|(path, _)| dotted(path)).collect()
 }
 
-/// Replays the `others` (all sysctl files but Muster's) in boot order, with Muster's file inserted. Returns
-/// the file, line and key that leave forwarding off in the end, if any do.
-pub(super) fn find_disabling_line<'a>(
-    key: &str,
-    others: &'a [SysctlFile],
-) -> Option<(&'a SysctlFile, usize, &'a str)> {
-    let family = family(key);
-    let is_pattern = |name: &str| name.contains(['*', '?', '[']);
+/// A line of a sysctl file: the file, the line's number, and the key that it sets.
+type Line<'a> = (&'a SysctlFile, usize, &'a str);
+
+/// Replays the `others` (all sysctl files but Muster's) in boot order, with Muster's file inserted. Returns the line
+/// that leaves forwarding off in the end, if there is one.
+pub(super) fn find_disabling_line<'a>(key: &str, others: &'a [SysctlFile]) -> Option<Line<'a>> {
     let musters_position = others.iter().position(is_read_after_musters).unwrap_or(others.len());
-    let mut is_on_for_all = false;
-    // The line that turned off the switch for all, and the same for each interface. `None` if no line did.
-    let mut all_off_by = None;
-    let mut interface_off_by: BTreeMap<&str, Option<(&SysctlFile, usize, &str)>> = BTreeMap::new();
-    for position in 0..=others.len() {
-        // Muster's file turns the switch for all on.
-        if position == musters_position && !is_on_for_all {
-            is_on_for_all = true;
-            all_off_by = None;
-            interface_off_by.clear();
-        }
-        let Some(file) = others.get(position) else { break };
-        for (path, value, line) in &file.assignments {
+    let (earlier_files, later_files) = others.split_at(musters_position);
+
+    let mut switches = Switches::default();
+    for file in earlier_files {
+        switches.apply(file, family(key));
+    }
+    // Muster's file turns the global switch on. If that is a change, it turns all the others on, too.
+    if !switches.is_global_on {
+        switches = Switches { is_global_on: true, ..Switches::default() };
+    }
+    for file in later_files {
+        switches.apply(file, family(key));
+    }
+
+    let first_interface_off_by = switches.interface_off_by.values().next().copied();
+    switches.global_off_by.or(first_interface_off_by)
+}
+
+/// The forwarding switches of one address family, while the sysctl files are replayed.
+#[derive(Default)]
+struct Switches<'a> {
+    is_global_on: bool,
+    /// The line that has turned the global switch from on to off.
+    global_off_by: Option<Line<'a>>,
+    /// The line that has turned an interface's switch off, by the interface's name or a pattern of names.
+    interface_off_by: BTreeMap<&'a str, Line<'a>>,
+}
+
+impl<'a> Switches<'a> {
+    fn apply(&mut self, file: &'a SysctlFile, family: &str) {
+        for (path, value, number) in &file.assignments {
+            let line = (file, *number, path.as_str());
             let turns_on = value != "0";
-            let off_by = if turns_on { None } else { Some((file, *line, path.as_str())) };
-            let writes_switch_for_all = match interface_of(path, family) {
-                Some("all") => true,
+            match interface_of(path, family) {
+                Some("all") => self.set_global(turns_on, line),
                 Some(name) => {
-                    interface_off_by.insert(name, off_by);
+                    if turns_on {
+                        self.interface_off_by.remove(name);
+                    } else {
+                        self.interface_off_by.insert(name, line);
+                    }
                     // A pattern is taken to match `all`, too.
-                    is_pattern(name)
+                    if is_pattern(name) {
+                        self.set_global(turns_on, line);
+                    }
                 }
-                None => family == "ipv4" && path == "net/ipv4/ip_forward",
-            };
-            if writes_switch_for_all && is_on_for_all != turns_on {
-                is_on_for_all = turns_on;
-                all_off_by = off_by;
-                // This overwrites each interface's switch, but a pattern still applies to interfaces that appear later.
-                interface_off_by.retain(|name, _| is_pattern(name));
+                None if family == "ipv4" && path == "net/ipv4/ip_forward" => self.set_global(turns_on, line),
+                None => {}
             }
         }
     }
-    all_off_by.or_else(|| interface_off_by.into_values().flatten().next())
+
+    fn set_global(&mut self, turns_on: bool, line: Line<'a>) {
+        if self.is_global_on == turns_on {
+            return;
+        }
+        self.is_global_on = turns_on;
+        self.global_off_by = if turns_on { None } else { Some(line) };
+        // This overwrites each interface's switch, but a pattern still applies to interfaces that appear later.
+        self.interface_off_by.retain(|name, _| is_pattern(name));
+    }
+}
+
+fn is_pattern(name: &str) -> bool {
+    name.contains(['*', '?', '['])
 }
 
 /// Sysctl files are read in the order of their names, and a file with an empty name is read last.

@@ -32,15 +32,17 @@ pub(super) fn judge_module(name: &'static str, files: &FileFacts, live: &LiveFac
 
 /// For a module whose feature is not available: plans to load it, unless the kernel has no such module.
 fn plan_module_load(name: &'static str, files: &FileFacts) -> RowResult {
-    match (&files.loadable, &files.builtin) {
-        (Known::Unknown(unread), _) | (Known::Yes(_), Known::Unknown(unread)) => RowResult::unknown(unread),
-        (Known::Yes(loadable), builtin)
-            if !loadable.contains(name) && !builtin.yes().is_some_and(|builtin| builtin.contains(name)) =>
-        {
-            RowResult::missing(format!("this kernel has no module {name}"), advise_extra_modules(files))
+    // Without the kernel's list of loadable modules, only trying shows whether it has this one.
+    if let Some(loadable) = try_fact!(files.loadable) {
+        let is_built_in = try_fact!(files.builtin).is_some_and(|builtin| builtin.contains(name));
+        if !loadable.contains(name) && !is_built_in {
+            return RowResult::missing(
+                format!("this kernel has no module {name}"),
+                advise_extra_modules(files),
+            );
         }
-        _ => RowResult::with_steps(format!("{name} is not loaded"), vec![HostAct::LoadModule { name }]),
     }
+    RowResult::with_steps(format!("{name} is not loaded"), vec![HostAct::LoadModule { name }])
 }
 
 /// Plans the file of modules to load at boot: the required ones that are not built in.
@@ -51,9 +53,7 @@ pub(super) fn plan_modules_file(facts: &HostFacts, wanted: &HostRequirements) ->
     };
     let mut unread = None;
     let mut to_persist = Vec::new();
-    let is_required =
-        |row: &&muster_core::profile::Row| !wanted.skip.contains(row.name) && wanted.requires(row);
-    for row in ROWS.iter().filter(is_required) {
+    for row in ROWS.iter().filter(|row| !wanted.skip.contains(row.name) && wanted.requires(row)) {
         let RowKind::Module(name, _) = row.kind else { continue };
         match built_in(name, facts) {
             Known::Yes(()) => {}
@@ -71,11 +71,11 @@ pub(super) fn plan_modules_file(facts: &HostFacts, wanted: &HostRequirements) ->
     managed_file(MODULES_FILE, &facts.files.modules_file, text, facts.owner, unread.as_ref())
 }
 
+/// Whether a module is built into the kernel. `Absent` means no.
 fn built_in(name: &str, facts: &HostFacts) -> Known<()> {
-    let in_builtin_list = facts.files.builtin.as_ref().and_then(|builtin| match builtin.contains(name) {
-        true => Known::Yes(()),
-        false => Known::Absent,
-    });
+    let builtin = facts.files.builtin.as_ref();
+    let in_builtin_list =
+        builtin.and_then(|list| if list.contains(name) { Known::Yes(()) } else { Known::Absent });
     if in_builtin_list.yes().is_some() {
         return in_builtin_list;
     }
@@ -103,7 +103,7 @@ pub(super) fn judge_sysctl(
     let live = facts.live.as_ref()?;
     let value = match live.sysctls.get(key)? {
         Known::Yes(value) => collapse_whitespace(value),
-        Known::Absent if comes_with_planned_module(key, live, wanted) => {
+        Known::Absent if find_module_to_load(key, live, wanted).is_some() => {
             return Some(RowResult::ok("comes with its module").only_warn());
         }
         Known::Absent => {
@@ -114,42 +114,55 @@ pub(super) fn judge_sysctl(
         }
         Known::Unknown(unread) => return Some(RowResult::unknown(unread)),
     };
-    let after = match wanted_value {
-        SysctlValue::Exactly(wanted_value) if value == wanted_value => {
-            return Some(match key {
-                FORWARDING | IPV6_FORWARDING => judge_interfaces(key, &value, live, wanted),
-                _ => RowResult::ok(value),
-            });
-        }
-        SysctlValue::Exactly(wanted) => wanted.to_owned(),
-        SysctlValue::AtLeast(minimum) => match value.parse::<u64>() {
-            Ok(number) if number >= minimum => return Some(RowResult::ok(value)),
-            Ok(_) => minimum.to_string(),
-            Err(_) => {
+    let is_sufficient = match wanted_value {
+        SysctlValue::Exactly(exact) => value == exact,
+        SysctlValue::AtLeast(minimum) => {
+            let Ok(number) = value.parse::<u64>() else {
                 let unread = Unread { what: key.into(), cause: format!("{value:?} is not a number").into() };
                 return Some(RowResult::unknown(&unread));
-            }
-        },
+            };
+            number >= minimum
+        }
     };
-    let detail = format!("{key} is {value}, wanted {}", describe_wanted(wanted_value));
+    Some(if !is_sufficient {
+        plan_sysctl_change(key, value, wanted_value, live)
+    } else if matches!(key, FORWARDING | IPV6_FORWARDING) {
+        judge_interfaces(key, &value, live, wanted)
+    } else {
+        RowResult::ok(value)
+    })
+}
+
+/// Plans to correct a sysctl whose value is now `before`, unless that is impossible or harmful here.
+fn plan_sysctl_change(
+    key: &'static str,
+    before: String,
+    wanted_value: SysctlValue,
+    live: &LiveFacts,
+) -> RowResult {
+    let after = match wanted_value {
+        SysctlValue::Exactly(exact) => exact.to_owned(),
+        SysctlValue::AtLeast(minimum) => minimum.to_string(),
+    };
+    let detail = format!("{key} is {before}, wanted {}", describe_wanted(wanted_value));
     if HOST_NAMESPACE_KEYS.contains(&key)
         && let Some(manager) = try_fact!(live.container)
     {
-        return Some(RowResult::missing(
+        return RowResult::missing(
             format!("{detail}, and only the machine outside this {manager} container can set it"),
             format!("set it there: sysctl {key}={after}"),
-        ));
+        );
     }
     if key == IPV6_FORWARDING
         && let Some(interface) = try_fact!(find_advertised_route(live))
     {
-        return Some(RowResult::missing(
+        return RowResult::missing(
             format!("{detail}, which would drop the default route that {interface} learns by advertisement"),
             format!("set net.ipv6.conf.{interface}.accept_ra = 2 first; Muster then sets this one"),
-        ));
+        );
     }
-    let step = HostAct::SetSysctl { key: key.to_owned(), before: value, after };
-    Some(plan_if_writable(detail, vec![step], live))
+    let step = HostAct::SetSysctl { key: key.to_owned(), before, after };
+    plan_if_writable(detail, vec![step], live)
 }
 
 /// Checks forwarding on each interface that receives k3s's packets. Called once the global switch is on.
@@ -173,20 +186,18 @@ fn judge_interfaces(
 
 fn plan_if_writable(detail: String, steps: Vec<HostAct>, live: &LiveFacts) -> RowResult {
     let mounts = try_fact!(live.proc_mounts).map_or(&[][..], Vec::as_slice);
-    let read_only = steps.iter().find_map(|step| match step {
-        HostAct::SetSysctl { key, .. } => {
-            let mount = Mount::covering(mounts, &Path::new("/proc/sys").join(key_path(key)))?;
-            mount.has_option("ro").then(|| mount.point.display().to_string())
+    for step in &steps {
+        if let HostAct::SetSysctl { key, .. } = step
+            && let Some(mount) = Mount::covering(mounts, &Path::new("/proc/sys").join(key_path(key)))
+            && mount.has_option("ro")
+        {
+            return RowResult::missing(
+                format!("{detail}, and {} is read-only here", mount.point.display()),
+                "set it on the machine outside, or start the container with a writable /proc/sys",
+            );
         }
-        _ => None,
-    });
-    match read_only {
-        Some(mount) => RowResult::missing(
-            format!("{detail}, and {mount} is read-only here"),
-            "set it on the machine outside, or start the container with a writable /proc/sys",
-        ),
-        None => RowResult::with_steps(detail, steps),
     }
+    RowResult::with_steps(detail, steps)
 }
 
 /// The interface that would lose its default route: with IPv6 forwarding on, the kernel ignores router
@@ -205,21 +216,18 @@ fn describe_wanted(wanted_value: SysctlValue) -> String {
     }
 }
 
-/// The row and the name of the module that provides this sysctl.
-fn module_of(key: &str) -> Option<(&'static str, &'static str)> {
-    match key {
-        _ if key.starts_with("net.bridge.") => Some(("module.br_netfilter", "br_netfilter")),
-        _ if key.starts_with("net.netfilter.") => Some(("module.nf_conntrack", "nf_conntrack")),
-        _ => None,
-    }
-}
-
-/// Whether a step of this plan loads the module that makes the key.
-fn comes_with_planned_module(key: &str, live: &LiveFacts, wanted: &HostRequirements) -> bool {
-    let Some((row, module)) = module_of(key) else { return false };
-    !wanted.skip.contains(row)
-        && live.container.is_absent()
-        && live.module_features.get(module).is_some_and(Known::is_absent)
+/// The module that provides this sysctl, if it is not loaded yet and Muster is responsible for loading it.
+fn find_module_to_load(key: &str, live: &LiveFacts, wanted: &HostRequirements) -> Option<&'static str> {
+    let module = if key.starts_with("net.bridge.") {
+        "br_netfilter"
+    } else if key.starts_with("net.netfilter.") {
+        "nf_conntrack"
+    } else {
+        return None;
+    };
+    let is_missing = live.module_features.get(module).is_some_and(Known::is_absent);
+    let may_load = live.container.is_absent() && !wanted.skip.contains(&format!("module.{module}"));
+    (is_missing && may_load).then_some(module)
 }
 
 /// Keys that the kernel lets only the machine's own network namespace set.
@@ -238,22 +246,13 @@ pub(super) fn plan_sysctl_file(facts: &HostFacts, wanted: &HostRequirements) -> 
         let RowKind::Sysctl(key, wanted_value) = row.kind else { continue };
         let musters_value =
             musters_lines.iter().find(|(path, ..)| *path == key_path(key)).map(|(_, value, _)| value.clone());
-        let value = match (can_persist(key, facts, wanted), wanted_value) {
-            (Known::Absent, _) => None,
-            (Known::Unknown(what), _) => {
+        let has_line = musters_value.is_some();
+        let value = match value_to_persist(key, wanted_value, has_line, others, facts, wanted) {
+            Ok(value) => value,
+            Err(what) => {
+                // It is unknown whether the line is needed, so keep it if the file has one.
                 unread = Some(what);
                 musters_value
-            }
-            (Known::Yes(()), SysctlValue::Exactly(value)) => Some(value.to_owned()),
-            (Known::Yes(()), SysctlValue::AtLeast(minimum)) => {
-                match is_met_without_muster(key, minimum, facts, others, musters_value.is_some()) {
-                    Ok(true) => None,
-                    Ok(false) => Some(largest_value(key, minimum, others).to_string()),
-                    Err(what) => {
-                        unread = Some(what);
-                        musters_value
-                    }
-                }
             }
         };
         if let Some(value) = value {
@@ -261,11 +260,36 @@ pub(super) fn plan_sysctl_file(facts: &HostFacts, wanted: &HostRequirements) -> 
             to_persist.push((key, value));
         }
     }
+
     let text = (!to_persist.is_empty()).then(|| render::sysctl_file(to_persist));
-    let judged = managed_file(SYSCTL_FILE, &facts.files.sysctl_file, text, facts.owner, unread.as_ref());
-    overridden
-        .into_iter()
-        .fold(judged, |judged, (detail, next)| judged.add_finding(HostVerdict::Missing, detail, next))
+    let mut result = managed_file(SYSCTL_FILE, &facts.files.sysctl_file, text, facts.owner, unread.as_ref());
+    for (detail, next) in overridden {
+        result = result.add_finding(HostVerdict::Missing, detail, next);
+    }
+    result
+}
+
+/// The value for a key in Muster's file, or `None` if the file should have no line for it. `has_line` says whether it
+/// has one now.
+fn value_to_persist(
+    key: &'static str,
+    wanted_value: SysctlValue,
+    has_line: bool,
+    others: &[SysctlFile],
+    facts: &HostFacts,
+    wanted: &HostRequirements,
+) -> Result<Option<String>, Unread> {
+    if can_persist(key, facts, wanted).into_result()?.is_none() {
+        return Ok(None);
+    }
+    match wanted_value {
+        SysctlValue::Exactly(exact) => Ok(Some(exact.to_owned())),
+        SysctlValue::AtLeast(minimum) => {
+            // An existing line stays, because it may be the reason why the minimum is met.
+            let needs_line = has_line || !is_met_without_muster(key, minimum, facts, others)?;
+            Ok(needs_line.then(|| largest_value(key, minimum, others).to_string()))
+        }
+    }
 }
 
 /// Whether a key may be written into Muster's file. procps fails on a missing key, so the key must exist now, or
@@ -282,39 +306,33 @@ fn can_persist(key: &'static str, facts: &HostFacts, wanted: &HostRequirements) 
     match live.sysctls.get(key) {
         Some(Known::Yes(_)) => Known::Yes(()),
         Some(Known::Unknown(unread)) => Known::Unknown(unread.clone()),
-        Some(Known::Absent) | None => match module_of(key) {
-            Some((_, module)) if comes_with_planned_module(key, live, wanted) => {
-                let judged = plan_module_load(module, &facts.files);
-                match judged.verdict {
-                    HostVerdict::Unknown => Known::unknown(key, judged.detail),
-                    _ if judged.steps.is_empty() => Known::Absent,
-                    _ => Known::Yes(()),
-                }
+        Some(Known::Absent) | None => {
+            let Some(module) = find_module_to_load(key, live, wanted) else { return Known::Absent };
+            let load = plan_module_load(module, &facts.files);
+            if load.verdict == HostVerdict::Unknown {
+                return Known::unknown(key, load.detail);
             }
-            _ => Known::Absent,
-        },
+            let will_be_loaded = !load.steps.is_empty();
+            if will_be_loaded { Known::Yes(()) } else { Known::Absent }
+        }
     }
 }
 
-/// Whether a minimum is met without Muster, so that its file needs no line for it. A line that is already there
-/// stays. A live value exactly at the minimum does not count, because an interrupted run of Muster may have set
-/// it.
+/// Whether a minimum is met without Muster, so that its file needs no line for it.
 fn is_met_without_muster(
     key: &str,
     minimum: u64,
     facts: &HostFacts,
     others: &[SysctlFile],
-    is_in_musters_file: bool,
 ) -> Result<bool, Unread> {
-    if is_in_musters_file {
-        return Ok(false);
-    }
     let Some(live) = &facts.live else {
-        return Ok(find_last_assignment(key, others)
-            .is_some_and(|(_, value, _)| value.parse().is_ok_and(|n: u64| n >= minimum)));
+        let Some((_, value, _)) = find_last_assignment(key, others) else { return Ok(false) };
+        return Ok(value.parse().is_ok_and(|number: u64| number >= minimum));
     };
     match live.sysctls.get(key) {
+        // A value exactly at the minimum does not count, because an interrupted run of Muster may have set it.
         Some(Known::Yes(value)) => Ok(value.trim().parse().is_ok_and(|number: u64| number > minimum)),
+        // The key has no value until its module is loaded, so nothing is known to be too low yet.
         Some(Known::Absent) | None => Ok(true),
         Some(Known::Unknown(unread)) => Err(unread.clone()),
     }
@@ -324,7 +342,7 @@ fn is_met_without_muster(
 fn find_last_assignment<'a>(key: &str, files: &'a [SysctlFile]) -> Option<(&'a str, &'a str, usize)> {
     let path = key_path(key);
     files.iter().rev().find_map(|file| {
-        let (_, value, line) = file.assignments.iter().rev().find(|(set, ..)| *set == path)?;
+        let (_, value, line) = file.assignments.iter().rev().find(|(assigned, ..)| *assigned == path)?;
         Some((file.path.as_str(), value.as_str(), *line))
     })
 }
@@ -332,33 +350,44 @@ fn find_last_assignment<'a>(key: &str, files: &'a [SysctlFile]) -> Option<(&'a s
 /// The larger of the wanted value and those in other files, because Muster must not lower it.
 fn largest_value(key: &str, minimum: u64, others: &[SysctlFile]) -> u64 {
     let path = key_path(key);
-    let set = others.iter().flat_map(|file| &file.assignments).filter(|(set, ..)| *set == path);
-    set.filter_map(|(_, value, _)| value.parse().ok()).max().unwrap_or(0).max(minimum)
+    let assignments =
+        others.iter().flat_map(|file| &file.assignments).filter(|(assigned, ..)| *assigned == path);
+    assignments.filter_map(|(_, value, _)| value.parse::<u64>().ok()).fold(minimum, u64::max)
 }
 
 /// A message and advice, if a file that is read after Muster's sets the key to an insufficient value.
 fn later_override(key: &str, wanted_value: SysctlValue, others: &[SysctlFile]) -> Option<(String, String)> {
-    let next = || format!("remove the line, or leave this row to others: host.skip = [\"sysctl.{key}\"]");
+    let next = format!("remove the line, or leave this row to others: host.skip = [\"sysctl.{key}\"]");
     if matches!(key, FORWARDING | IPV6_FORWARDING) {
         let (file, line, path) = find_disabling_line(key, others)?;
-        let set = if path.contains('.') { path.to_owned() } else { path.replace('/', ".") };
-        let detail = format!("line {line} of {} sets {set} to 0 at boot: forwarding is off then", file.path);
-        return Some((detail, next()));
+        // Write the key with dots, unless the interface's name contains one, as in `eth0.100`.
+        let switch = if path.contains('.') { path.to_owned() } else { path.replace('/', ".") };
+        let detail =
+            format!("line {line} of {} sets {switch} to 0 at boot: forwarding is off then", file.path);
+        return Some((detail, next));
     }
     let later: Vec<SysctlFile> = others.iter().filter(|file| is_read_after_musters(file)).cloned().collect();
     let (path, value, line) = find_last_assignment(key, &later)?;
-    let met = match wanted_value {
-        SysctlValue::Exactly(wanted) => value == wanted,
+    let is_sufficient = match wanted_value {
+        SysctlValue::Exactly(exact) => value == exact,
         SysctlValue::AtLeast(minimum) => value.parse::<u64>().is_ok_and(|number| number >= minimum),
     };
-    (!met).then(|| {
-        (format!("line {line} of {path} sets {key} to {value} at boot, after {SYSCTL_FILE}"), next())
-    })
+    if is_sufficient {
+        return None;
+    }
+    Some((format!("line {line} of {path} sets {key} to {value} at boot, after {SYSCTL_FILE}"), next))
 }
 
 /// Makes NetworkManager leave k3s's interfaces alone. No row if it is not installed.
 pub(super) fn plan_network_manager(facts: &HostFacts) -> Option<RowResult> {
     try_fact!(facts.files.network_manager)?;
     let text = Some(render::network_manager_file());
-    Some(managed_file(NETWORK_MANAGER_FILE, &facts.files.network_manager_file, text, facts.owner, None))
+    let unreadable_input = None;
+    Some(managed_file(
+        NETWORK_MANAGER_FILE,
+        &facts.files.network_manager_file,
+        text,
+        facts.owner,
+        unreadable_input,
+    ))
 }

@@ -21,24 +21,29 @@ const MIN_MTU: u32 = 1_280;
 pub(super) fn judge_machine_id(facts: &HostFacts) -> Option<RowResult> {
     let id = try_fact!(facts.files.machine_id).map_or("", String::as_str);
     let is_id_empty = matches!(id, "" | "uninitialized");
-    Some(match (&facts.live, is_id_empty) {
-        (None, true) => RowResult::ok("none in this image: each machine made from it gets its own"),
-        (None, false) => RowResult::missing(
-            "this image carries a machine-id, which every machine made from it would share",
-            "empty it at the end of the build: : >/etc/machine-id",
-        ),
-        // OpenRC needs no machine-id.
-        (Some(_), true) if facts.files.systemd.is_absent() => return None,
-        (Some(_), true) => {
-            RowResult::missing("/etc/machine-id is missing or empty", "make one: systemd-machine-id-setup")
-        }
-        (Some(_), false) if id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
-            RowResult::ok("this machine has one")
-        }
-        (Some(_), false) => RowResult::missing(
+    if facts.live.is_none() {
+        return Some(if is_id_empty {
+            RowResult::ok("none in this image: each machine made from it gets its own")
+        } else {
+            RowResult::missing(
+                "this image carries a machine-id, which every machine made from it would share",
+                "empty it at the end of the build: : >/etc/machine-id",
+            )
+        });
+    }
+    // OpenRC needs no machine-id.
+    if is_id_empty && facts.files.systemd.is_absent() {
+        return None;
+    }
+    Some(if is_id_empty {
+        RowResult::missing("/etc/machine-id is missing or empty", "make one: systemd-machine-id-setup")
+    } else if id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        RowResult::ok("this machine has one")
+    } else {
+        RowResult::missing(
             "/etc/machine-id is not 32 hexadecimal digits",
             "remove the file and make a new one: systemd-machine-id-setup",
-        ),
+        )
     })
 }
 
@@ -46,6 +51,7 @@ pub(super) fn judge_machine_id(facts: &HostFacts) -> Option<RowResult> {
 /// limit in another file, Muster writes no drop-in, and removes an earlier one.
 pub(super) fn plan_logind(facts: &HostFacts, period: Duration) -> Option<RowResult> {
     let files = &facts.files;
+    // The row does not apply unless logind is installed.
     try_fact!(files.logind)?;
     let operators_file = try_fact!(files.operators_logind_file);
     if files.logind_file.is_absent()
@@ -53,8 +59,9 @@ pub(super) fn plan_logind(facts: &HostFacts, period: Duration) -> Option<RowResu
     {
         return Some(RowResult::ok(format!("{path} says how long a shutdown may wait")));
     }
-    let wanted_text = operators_file.is_none().then(|| render::logind_file(period));
-    Some(managed_file(LOGIND_FILE, &files.logind_file, wanted_text, facts.owner, None))
+    let wanted_text = if operators_file.is_some() { None } else { Some(render::logind_file(period)) };
+    let unreadable_input = None;
+    Some(managed_file(LOGIND_FILE, &files.logind_file, wanted_text, facts.owner, unreadable_input))
 }
 
 pub(super) fn judge_automatic_reboot(facts: &HostFacts, wanted: &HostRequirements) -> Option<RowResult> {
@@ -160,7 +167,9 @@ pub(super) fn judge_open_files(live: &LiveFacts) -> Option<RowResult> {
 
 /// Plans to install an optional package, unless what it provides is already there.
 pub(super) fn plan_package(package: Package, facts: &HostFacts) -> RowResult {
-    if try_fact!(*facts.files.packages.get(&package).unwrap_or(&Known::Absent)).is_some() {
+    if let Some(installed) = facts.files.packages.get(&package)
+        && try_fact!(*installed).is_some()
+    {
         return RowResult::ok("installed");
     }
     if facts.live.is_none() {

@@ -11,11 +11,12 @@ pub(super) fn managed_file(
     path: &str,
     before: &Known<FileState>,
     text: Option<String>,
-    (uid, gid): (u32, u32),
+    owner: (u32, u32),
     unreadable_input: Option<&Unread>,
 ) -> RowResult {
     // `try_fact!` returns early if the file cannot be read. `None` means that the file does not exist.
-    let result = match (try_fact!(*before), &text) {
+    let before = try_fact!(*before);
+    let result = match (before, &text) {
         (None, None) => RowResult::ok("nothing to keep"),
         (Some(FileState::File { content, .. }), Some(text)) if content.text() == Some(text.as_str()) => {
             RowResult::ok(format!("{path} is as wanted"))
@@ -24,35 +25,7 @@ pub(super) fn managed_file(
             format!("{path} is a symbolic link to {target}"),
             "remove the link, or leave the row out: host.skip in /etc/muster/muster.toml",
         ),
-        (old, new) => {
-            let description = match (old, new) {
-                (None, _) => format!("write {path}"),
-                (Some(_), Some(_)) => format!("write {path} again"),
-                (Some(_), None) => format!("remove {path}"),
-            };
-            let mode = match old {
-                Some(FileState::File { mode, .. }) => *mode,
-                _ => 0o644,
-            };
-            let after = new.as_ref().map(|text| FileState::File {
-                content: Content::new(text.as_bytes()),
-                mode,
-                uid,
-                gid,
-            });
-            let lines = diff_lines(
-                old.and_then(FileState::text).unwrap_or_default(),
-                new.as_deref().unwrap_or_default(),
-            );
-            let act = HostAct::PutFile {
-                path: path.into(),
-                before: old.cloned(),
-                after,
-                does: description.clone(),
-                lines,
-            };
-            RowResult::with_steps(description, vec![act])
-        }
+        _ => plan_change(path, before, text.as_deref(), owner),
     };
     match unreadable_input {
         Some(unread) => result.add_finding(
@@ -62,6 +35,33 @@ pub(super) fn managed_file(
         ),
         None => result,
     }
+}
+
+/// Plans the step that writes or removes the file. A file that is replaced keeps its mode.
+fn plan_change(
+    path: &str,
+    before: Option<&FileState>,
+    text: Option<&str>,
+    (uid, gid): (u32, u32),
+) -> RowResult {
+    let description = match (before, text) {
+        (None, _) => format!("write {path}"),
+        (Some(_), Some(_)) => format!("write {path} again"),
+        (Some(_), None) => format!("remove {path}"),
+    };
+    let mode = match before {
+        Some(FileState::File { mode, .. }) => *mode,
+        _ => 0o644,
+    };
+    let old_text = before.and_then(FileState::text).unwrap_or_default();
+    let step = HostAct::PutFile {
+        path: path.into(),
+        before: before.cloned(),
+        after: text.map(|text| FileState::File { content: Content::new(text.as_bytes()), mode, uid, gid }),
+        does: description.clone(),
+        lines: diff_lines(old_text, text.unwrap_or_default()),
+    };
+    RowResult::with_steps(description, vec![step])
 }
 
 fn diff_lines(old: &str, new: &str) -> Vec<String> {

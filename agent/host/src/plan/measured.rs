@@ -90,13 +90,19 @@ fn judge_certificates(seen: &Known<Vec<CertificateValidity>>, clock: &Known<i64>
     let expires_soon = |certificate: &CertificateValidity| {
         certificate.is_ca_ending(now) || certificate.ends - now < RENEW_DAYS * SECONDS_PER_DAY
     };
-    // A CA has its own warning period, so prefer a certificate that needs a warning to one that only expires earlier.
-    let first = seen.iter().min_by_key(|certificate| (!expires_soon(certificate), certificate.ends))?;
-    let days = (first.ends - now).div_euclid(SECONDS_PER_DAY);
+    // A CA has a warning period of its own, so the certificate that needs a warning may not be the first to expire.
+    let expiring = seen.iter().filter(|certificate| expires_soon(certificate));
+    let first_to_expire = seen.iter().min_by_key(|certificate| certificate.ends)?;
+    let most_urgent = expiring.min_by_key(|certificate| certificate.ends).unwrap_or(first_to_expire);
+
+    let path = &most_urgent.path;
+    let days_left = (most_urgent.ends - now).div_euclid(SECONDS_PER_DAY);
     let restart = "restart k3s: it renews its certificates when it starts (k3s certificate check tells more)";
-    let next = if first.is_ca() { muster_core::k3s::authority::CA_ADVICE } else { restart };
-    if first.ends <= now {
-        return Some(RowResult::missing(format!("{} expired {} days ago", first.path, -days - 1), next));
+    let next = if most_urgent.is_ca() { muster_core::k3s::authority::CA_ADVICE } else { restart };
+    if most_urgent.ends <= now {
+        // `days_left` is rounded down, so it is already -1 on the first day after the expiry.
+        let days_ago = -days_left - 1;
+        return Some(RowResult::missing(format!("{path} expired {days_ago} days ago"), next));
     }
     if let Some(later) = seen.iter().find(|certificate| certificate.begins > now) {
         return Some(RowResult::missing(
@@ -104,46 +110,49 @@ fn judge_certificates(seen: &Known<Vec<CertificateValidity>>, clock: &Known<i64>
             "set the clock",
         ));
     }
-    if expires_soon(first) {
-        return Some(RowResult::missing(format!("{} expires in {days} days", first.path), next));
+    if expires_soon(most_urgent) {
+        return Some(RowResult::missing(format!("{path} expires in {days_left} days"), next));
     }
-    Some(RowResult::ok(format!("{} of them; the first expires in {days} days", seen.len())))
+    Some(RowResult::ok(format!("{} of them; the first expires in {days_left} days", seen.len())))
 }
 
 /// Judges whether the peers are reachable on one port, or for `None` on the ports outside `PEER_PORTS`. If some
 /// answer, the others may be switched off, which is only a warning. If none does, the fault is here or in the network.
 fn judge_peers(port: Option<u16>, answers: &[PeerAnswer]) -> Option<RowResult> {
-    let asked: Vec<&PeerAnswer> = answers
-        .iter()
-        .filter(|answer| port.map_or(!PEER_PORTS.contains(&answer.port), |port| answer.port == port))
-        .collect();
-    if asked.is_empty() {
-        return None;
+    let is_for_this_row = |answer: &&PeerAnswer| match port {
+        Some(port) => answer.port == port,
+        None => !PEER_PORTS.contains(&answer.port),
+    };
+    let (reached, unreached): (Vec<&PeerAnswer>, Vec<&PeerAnswer>) =
+        answers.iter().filter(is_for_this_row).partition(|answer| answer.is_reached());
+    if unreached.is_empty() {
+        return if reached.is_empty() { None } else { Some(RowResult::ok(describe_answers(&reached))) };
     }
+
+    let detail = describe_answers(&unreached);
+    let next = format!(
+        "open TCP {} in the firewalls between the nodes, or check that the machine is on",
+        unreached[0].port
+    );
+    if reached.is_empty() {
+        return Some(RowResult::missing(detail, next));
+    }
+    Some(
+        RowResult::ok(describe_answers(&reached)).add_finding(HostVerdict::Missing, detail, next).only_warn(),
+    )
+}
+
+fn describe_answers(answers: &[&PeerAnswer]) -> String {
     let describe = |answer: &&PeerAnswer| {
         let what = match &answer.answer {
-            PortAnswer::Open => "open".to_owned(),
-            PortAnswer::Refused => "reached, nothing listens".to_owned(),
-            PortAnswer::Silent => "silent".to_owned(),
-            PortAnswer::Unreachable(cause) => cause.clone(),
+            PortAnswer::Open => "open",
+            PortAnswer::Refused => "reached, nothing listens",
+            PortAnswer::Silent => "silent",
+            PortAnswer::Unreachable(cause) => cause.as_str(),
         };
         format!("{} TCP {}: {what}", answer.peer, answer.port)
     };
-    let unreached: Vec<&PeerAnswer> = asked.iter().copied().filter(|answer| !answer.is_reached()).collect();
-    let Some(first) = unreached.first() else {
-        return Some(RowResult::ok(asked.iter().map(describe).collect::<Vec<_>>().join("; ")));
-    };
-    let next = format!(
-        "open TCP {} in the firewalls between the nodes, or check that the machine is on",
-        first.port
-    );
-    let detail = unreached.iter().map(describe).collect::<Vec<_>>().join("; ");
-    Some(if unreached.len() == asked.len() {
-        RowResult::missing(detail, next)
-    } else {
-        let reached: Vec<_> = asked.iter().filter(|answer| answer.is_reached()).map(describe).collect();
-        RowResult::ok(reached.join("; ")).add_finding(HostVerdict::Missing, detail, next).only_warn()
-    })
+    answers.iter().map(describe).collect::<Vec<_>>().join("; ")
 }
 
 /// Judges the path MTU to each peer. A path narrower than the interface breaks pod traffic, because flannel
@@ -151,33 +160,34 @@ fn judge_peers(port: Option<u16>, answers: &[PeerAnswer]) -> Option<RowResult> {
 fn judge_paths(seen: &[PeerPathMtu]) -> Option<RowResult> {
     let mut passed = Vec::new();
     // The verdict, the detail and the advice for each path that has not passed.
-    let mut judged: Vec<(HostVerdict, String, String)> = Vec::new();
+    let mut findings: Vec<(HostVerdict, String, String)> = Vec::new();
     for path in seen {
         match check_path_mtu(path) {
             Known::Absent => {}
             Known::Yes(Ok(description)) => passed.push(description),
-            Known::Yes(Err(why)) => judged.push((HostVerdict::Missing, why.detail.into(), why.next.into())),
+            Known::Yes(Err(why)) => findings.push((HostVerdict::Missing, why.detail.into(), why.next.into())),
             Known::Unknown(unread) => {
                 let next = "let it answer on a closed UDP port (ICMP port unreachable), or compare the \
                             networks by hand";
-                judged.push((HostVerdict::Unknown, format!("{}: {unread}", path.peer), next.to_owned()));
+                findings.push((HostVerdict::Unknown, format!("{}: {unread}", path.peer), next.to_owned()));
             }
         }
     }
-    let is_any_too_narrow = judged.iter().any(|(verdict, ..)| *verdict == HostVerdict::Missing);
-    let detail = match judged.first() {
-        None if passed.is_empty() => return None,
-        None => passed.join("; "),
-        Some((_, detail, _)) => detail.clone(),
+    let Some((_, first_problem, _)) = findings.first() else {
+        return if passed.is_empty() { None } else { Some(RowResult::ok(passed.join("; "))) };
     };
-    let first_verdict = judged.first().map_or(HostVerdict::Ok, |(verdict, ..)| *verdict);
-    let verdict = if is_any_too_narrow { HostVerdict::Missing } else { first_verdict };
-    Some(RowResult { verdict, findings: judged, ..RowResult::ok(detail) })
+    let detail = first_problem.clone();
+    let is_any_too_narrow = findings.iter().any(|(verdict, ..)| *verdict == HostVerdict::Missing);
+    let verdict = if is_any_too_narrow { HostVerdict::Missing } else { HostVerdict::Unknown };
+    Some(RowResult { verdict, findings, ..RowResult::ok(detail) })
 }
 
 fn check_path_mtu(PeerPathMtu { peer, mtu }: &PeerPathMtu) -> Known<WithinLimit> {
-    let (interface_mtu, drops_silently) = (mtu.own, mtu.silent);
-    mtu.bytes.clone().map(|bytes| path_mtu(peer, bytes, interface_mtu.unwrap_or(bytes), drops_silently))
+    mtu.bytes.clone().map(|path_bytes| {
+        let interface_bytes = mtu.own.unwrap_or(path_bytes);
+        let drops_silently = mtu.silent;
+        path_mtu(peer, path_bytes, interface_bytes, drops_silently)
+    })
 }
 
 /// The warning for a path whose MTU is too small. `None` if it is large enough or unknown.

@@ -12,9 +12,6 @@ use crate::{FileFacts, LiveFacts};
 const IPTABLES_MODULES: [&[&str]; 4] =
     [&["nft_compat", "ip_tables"], &["xt_comment"], &["xt_conntrack"], &["br_netfilter"]];
 
-/// The two variants of iptables, each with its module.
-const IPTABLES_VARIANTS: [(&str, &str); 2] = [("nft", "nft_compat"), ("legacy", "ip_tables")];
-
 /// With flannel's default backend, k3s exits on a kernel without VXLAN.
 pub(super) fn vxlan(files: &FileFacts, live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
     if !matches!(wanted.flannel_backend.as_str(), "" | "vxlan") {
@@ -22,9 +19,9 @@ pub(super) fn vxlan(files: &FileFacts, live: &LiveFacts, wanted: &HostRequiremen
     }
     let next = "install the distribution's extra modules package (Ubuntu on a Raspberry Pi: \
                 linux-modules-extra-raspi), or choose another k3s.flannel-backend for a new cluster";
-    let judged = match find("vxlan", files, live) {
+    let judged = match find_module("vxlan", files, live) {
         Some(how) => RowResult::ok(how),
-        None => judge_unlisted("vxlan", files, live, next),
+        None => judge_unlisted("this kernel has no module vxlan", files, live, next),
     };
 
     // Only warn if the list of built-in modules is missing or flannel is configured otherwise, because k3s may
@@ -37,19 +34,25 @@ pub(super) fn vxlan(files: &FileFacts, live: &LiveFacts, wanted: &HostRequiremen
 
 pub(super) fn iptables(files: &FileFacts, live: &LiveFacts, wanted: &HostRequirements) -> RowResult {
     let is_available = |name: &&str| {
-        let feature_works = live.module_features.get(name).is_some_and(|effect| effect.yes().is_some());
-        feature_works || find(name, files, live).is_some() || wanted.skip.contains(&format!("module.{name}"))
+        let feature_works = live.module_features.get(name).is_some_and(|feature| feature.yes().is_some());
+        feature_works
+            || find_module(name, files, live).is_some()
+            || wanted.skip.contains(&format!("module.{name}"))
     };
     let unmet = IPTABLES_MODULES.iter().filter(|group| !group.iter().any(is_available));
     let lacking: Vec<String> = unmet.map(|group| group.join(" or ")).collect();
     let judged = if !lacking.is_empty() {
-        judge_unlisted(&lacking.join(", no "), files, live, advise_extra_modules(files))
-    } else if let Some((module, other_variant)) = find_unsupported_variant(files, wanted, is_available) {
+        let detail = format!("this kernel has no module {}", lacking.join(", no "));
+        judge_unlisted(&detail, files, live, advise_extra_modules(files))
+    } else if let Some(HostIptables { module, other_variant }) = find_host_iptables(files, wanted)
+        && !is_available(&module)
+    {
+        let detail = format!("this kernel has no module {module}, which this host's iptables needs");
         let next = format!(
             "switch to iptables-{other_variant}. On Debian and Ubuntu: update-alternatives --set iptables /usr/sbin/iptables-{other_variant}, \
              and the same for ip6tables"
         );
-        judge_unlisted(&format!("{module}, which this host's iptables needs"), files, live, &next)
+        judge_unlisted(&detail, files, live, &next)
     } else {
         return RowResult::ok("this kernel has the modules");
     };
@@ -64,21 +67,23 @@ pub(super) fn iptables(files: &FileFacts, live: &LiveFacts, wanted: &HostRequire
     if is_certain { judged } else { judged.only_warn() }
 }
 
-/// If the kernel lacks the module for the host's variant of iptables, returns that module and the other variant.
-/// k3s's bundled iptables needs no check, because it chooses a variant by itself.
-fn find_unsupported_variant(
-    files: &FileFacts,
-    wanted: &HostRequirements,
-    is_available: impl Fn(&&str) -> bool,
-) -> Option<(&'static str, &'static str)> {
+/// The host's own iptables program, which is one of two variants: `nft` or `legacy`.
+struct HostIptables {
+    /// The module that its variant needs.
+    module: &'static str,
+    other_variant: &'static str,
+}
+
+/// `None` if k3s uses its bundled iptables, which needs no check because it chooses a variant by itself.
+fn find_host_iptables(files: &FileFacts, wanted: &HostRequirements) -> Option<HostIptables> {
     if wanted.options.is_set("prefer-bundled-bin") {
         return None;
     }
-    let program = files.iptables_program.yes()?;
-    let (_, module) =
-        IPTABLES_VARIANTS.into_iter().find(|(variant, _)| *program == format!("xtables-{variant}-multi"))?;
-    let (other_variant, _) = IPTABLES_VARIANTS.into_iter().find(|(_, its_module)| *its_module != module)?;
-    (!is_available(&module)).then_some((module, other_variant))
+    match files.iptables_program.yes()?.as_str() {
+        "xtables-nft-multi" => Some(HostIptables { module: "nft_compat", other_variant: "legacy" }),
+        "xtables-legacy-multi" => Some(HostIptables { module: "ip_tables", other_variant: "nft" }),
+        _ => None,
+    }
 }
 
 pub(super) fn advise_extra_modules(files: &FileFacts) -> &'static str {
@@ -96,7 +101,7 @@ pub(super) fn advise_extra_modules(files: &FileFacts) -> &'static str {
 }
 
 /// Whether a module is loaded, built in or loadable, in words. `None` if none of the kernel's three lists has it.
-fn find(name: &str, files: &FileFacts, live: &LiveFacts) -> Option<&'static str> {
+fn find_module(name: &str, files: &FileFacts, live: &LiveFacts) -> Option<&'static str> {
     let lists_it = |list: &Known<BTreeSet<String>>| list.yes().is_some_and(|list| list.contains(name));
     let lists = [
         (&live.loaded_modules, "loaded"),
@@ -106,12 +111,10 @@ fn find(name: &str, files: &FileFacts, live: &LiveFacts) -> Option<&'static str>
     lists.into_iter().find(|(list, _)| lists_it(list)).map(|(_, how)| how)
 }
 
-/// The result for modules that no list names.
-fn judge_unlisted(names: &str, files: &FileFacts, live: &LiveFacts, next: &str) -> RowResult {
+/// The result for modules that no list names. They are reported as missing only if the lists could be read.
+fn judge_unlisted(detail: &str, files: &FileFacts, live: &LiveFacts, next: &str) -> RowResult {
     match (&files.loadable, &live.loaded_modules) {
-        (Known::Yes(_), Known::Yes(_)) => {
-            RowResult::missing(format!("this kernel has no module {names}"), next)
-        }
+        (Known::Yes(_), Known::Yes(_)) => RowResult::missing(detail, next),
         (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => RowResult::unknown(unread),
         // A kernel without module files: the module is built in or missing, and only its use shows which.
         (Known::Absent, _) | (_, Known::Absent) => {

@@ -7,7 +7,6 @@ use ipnet::IpNet;
 use muster_core::config::{Seed, Settings};
 use muster_core::types::Known;
 use muster_sys::edge::net::link::{LinkKind, kind_of};
-use muster_sys::edge::net::netif::routes::Route;
 
 use super::machine::interface_name;
 use super::{HostRequirements, RowResult, abbreviate_list};
@@ -34,30 +33,32 @@ pub struct ClusterNetworks {
 
 impl ClusterNetworks {
     pub(super) fn of(settings: &Settings) -> Self {
-        fn list<T: std::str::FromStr>(text: &str) -> Vec<T> {
-            text.split(',').filter_map(|item| item.trim().parse().ok()).collect()
-        }
-        let services: Vec<IpNet> = list(&settings.k3s.service_cidr);
+        let pods = parse_list(&settings.k3s.cluster_cidr);
+        let services: Vec<IpNet> = parse_list(&settings.k3s.service_cidr);
         // k3s's default is the network's address plus ten.
         let default_dns = |network: &IpNet| network.hosts().filter(|ip| *ip != network.network()).nth(9);
-        let dns = settings.k3s.cluster_dns.as_deref();
-        let seeds = settings.seeds.iter().filter_map(|seed| match seed {
-            Seed::Address(address) => Some(("the seed", address.ip())),
-            Seed::Name(..) => None,
-        });
-        let database = settings.k3s.datastore.as_ref().and_then(|store| store.host.parse().ok());
-        Self {
-            pods: list(&settings.k3s.cluster_cidr),
-            dns: dns.map_or_else(|| services.iter().filter_map(default_dns).collect(), list),
-            services,
-            configured: (settings.node_ips.iter().map(|ip| ("this machine's address", *ip)))
-                .chain(seeds)
-                .chain(settings.listed_founders.iter().map(|ip| ("the founder", *ip)))
-                .chain(settings.floating_address.map(|ip| ("the floating address", ip)))
-                .chain(database.map(|ip| ("the database", ip)))
-                .collect(),
+        let dns: Vec<IpAddr> = match settings.k3s.cluster_dns.as_deref() {
+            Some(text) => parse_list(text),
+            None => services.iter().filter_map(default_dns).collect(),
+        };
+
+        let mut configured: Vec<(&'static str, IpAddr)> = Vec::new();
+        configured.extend(settings.node_ips.iter().map(|ip| ("this machine's address", *ip)));
+        for seed in &settings.seeds {
+            if let Seed::Address(address) = seed {
+                configured.push(("the seed", address.ip()));
+            }
         }
+        configured.extend(settings.listed_founders.iter().map(|ip| ("the founder", *ip)));
+        configured.extend(settings.floating_address.map(|ip| ("the floating address", ip)));
+        let database = settings.k3s.datastore.as_ref().and_then(|store| store.host.parse::<IpAddr>().ok());
+        configured.extend(database.map(|ip| ("the database", ip)));
+        Self { pods, services, dns, configured }
     }
+}
+
+fn parse_list<T: std::str::FromStr>(text: &str) -> Vec<T> {
+    text.split(',').filter_map(|item| item.trim().parse().ok()).collect()
 }
 
 /// An address or network that the machine uses.
@@ -69,17 +70,16 @@ struct UsedNetwork {
 /// Checks that the pod and service networks contain no address that this machine needs, because k3s would make it
 /// unreachable. For an existing cluster this is only a warning.
 pub(super) fn judge_overlap(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
-    let networks = &wanted.networks;
-    if networks.services.is_empty() {
+    if wanted.networks.services.is_empty() {
         return None;
     }
     let used = list_essential_addresses(live, wanted);
     let conflicts = find_conflicts(&used, live, wanted);
+    if !conflicts.is_empty() {
+        let result = report(&conflicts, wanted, "network.overlap");
+        return Some(if wanted.knows_cluster { result.only_warn() } else { result });
+    }
     Some(match (&live.addresses, &live.routes) {
-        _ if !conflicts.is_empty() && wanted.knows_cluster => {
-            report(&conflicts, wanted, "network.overlap").only_warn()
-        }
-        _ if !conflicts.is_empty() => report(&conflicts, wanted, "network.overlap"),
         (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => RowResult::unknown(unread),
         _ => RowResult::ok("the pod and service networks are not in use here"),
     })
@@ -91,24 +91,25 @@ pub(super) fn judge_routes(live: &LiveFacts, wanted: &HostRequirements) -> Optio
     if !has_flannel(wanted) {
         return None;
     }
-    let is_reportable = |route: &&Route| {
+    let mut used = Vec::new();
+    for route in live.routes.yes()? {
         let is_flannel_route = route.gateway.is_some() && wanted.flannel_backend == "host-gw";
+        let is_clusters_own = is_flannel_route || is_cluster_interface(&route.interface);
         // A route for the whole service network is the usual substitute for a default route.
         let is_for_services = wanted.networks.services.contains(&route.destination);
         let is_checked_as_overlap =
             route.gateway.is_none() && is_machine_interface(&route.interface, live, wanted);
-        !(is_flannel_route
-            || is_for_services
-            || is_checked_as_overlap
-            || is_cluster_interface(&route.interface))
-    };
-    let used = |route: &Route| UsedNetwork {
-        label: format!("the route to {} on {}", route.destination, route.interface),
-        network: route.destination,
-    };
-    let used: Vec<UsedNetwork> = live.routes.yes()?.iter().filter(is_reportable).map(used).collect();
+        if is_clusters_own || is_for_services || is_checked_as_overlap {
+            continue;
+        }
+        let label = format!("the route to {} on {}", route.destination, route.interface);
+        used.push(UsedNetwork { label, network: route.destination });
+    }
     let conflicts = find_conflicts(&used, live, wanted);
-    (!conflicts.is_empty()).then(|| report(&conflicts, wanted, "network.routes"))
+    if conflicts.is_empty() {
+        return None;
+    }
+    Some(report(&conflicts, wanted, "network.routes"))
 }
 
 /// Checks that the interface named in k3s's `flannel-iface` flag has an address.
@@ -120,13 +121,11 @@ pub(super) fn judge_flannel_interface(live: &LiveFacts, wanted: &HostRequirement
     // The label of an additional address, such as `eth0:1`, begins with its interface.
     let present: BTreeSet<&str> =
         live.addresses.yes()?.iter().filter_map(|address| address.interface.split(':').next()).collect();
-    // One entry for each role that this machine may take: the configured interface, if it is missing.
-    let missing_by_role: Vec<Option<&str>> = wanted
-        .options
-        .values("flannel-iface")
-        .map(|name| name.filter(|name| !present.contains(name)))
-        .collect();
-    let name = missing_by_role.iter().flatten().next()?;
+    // The flag has one value for each role that this machine may take.
+    let flag_by_role: Vec<Option<&str>> = wanted.options.values("flannel-iface").collect();
+    let missing: Vec<&str> =
+        flag_by_role.iter().flatten().copied().filter(|name| !present.contains(name)).collect();
+    let name = missing.first()?;
     let others: Vec<&str> = present.iter().copied().filter(|name| !is_cluster_interface(name)).collect();
     let result = RowResult::missing(
         format!(
@@ -136,8 +135,8 @@ pub(super) fn judge_flannel_interface(live: &LiveFacts, wanted: &HostRequirement
         "bring that interface up, or correct flannel-iface in muster.toml or /etc/rancher/k3s/config.yaml and run \
          muster up. Without flannel-iface, flannel uses the interface of the node's address",
     );
-    // Only warn if the flag is right, or unset, for one of the roles that this machine may take.
-    Some(if missing_by_role.iter().all(Option::is_some) { result } else { result.only_warn() })
+    let is_missing_for_every_role = missing.len() == flag_by_role.len();
+    Some(if is_missing_for_every_role { result } else { result.only_warn() })
 }
 
 pub(super) fn has_flannel(wanted: &HostRequirements) -> bool {
@@ -171,6 +170,7 @@ fn list_essential_addresses(live: &LiveFacts, wanted: &HostRequirements) -> Vec<
     for route in routes.filter(|route| is_machine_interface(&route.interface, live, wanted)) {
         match route.gateway {
             Some(gateway) if route.is_default() => used.push(address("the gateway", gateway)),
+            // A route for the whole service network is no conflict: it substitutes for a default route.
             None if !wanted.networks.services.contains(&route.destination) => used.push(UsedNetwork {
                 label: format!("the network {} on {}", route.destination, route.interface),
                 network: route.destination,
@@ -205,23 +205,32 @@ fn find_conflicts(used: &[UsedNetwork], live: &LiveFacts, wanted: &HostRequireme
     ] {
         let has_conflict = |network: &IpNet| used.iter().any(|item| network.contains(&item.network));
         let Some(network) = networks.iter().find(|network| has_conflict(network)) else { continue };
-        let mut listed_networks = BTreeSet::new();
-        let mut inside: Vec<&str> = Vec::new();
-        for item in used {
-            if network.contains(&item.network) && listed_networks.insert(item.network) {
-                inside.push(&item.label);
+        let inside = list_labels_inside(network, used);
+        let suggest = |old: &IpNet| {
+            if !has_conflict(old) {
+                return old.to_string();
             }
-        }
-        let replace = |old: &IpNet| match has_conflict(old) {
-            true => find_free(*old, &choices, live, wanted).unwrap_or("A FREE NETWORK").to_owned(),
-            false => old.to_string(),
+            find_free(*old, &choices, live, wanted).unwrap_or("A FREE NETWORK").to_owned()
         };
+        let suggested: Vec<String> = networks.iter().map(suggest).collect();
         conflicts.push(Conflict {
             detail: format!("the {name} network {network} (k3s.{key}) contains {}", abbreviate_list(&inside)),
-            remedy: format!("{key} = \"{}\"", networks.iter().map(replace).collect::<Vec<_>>().join(",")),
+            remedy: format!("{key} = \"{}\"", suggested.join(",")),
         });
     }
     conflicts
+}
+
+/// The labels of everything in `used` that lies inside `network`. An address that is used twice is named once.
+fn list_labels_inside<'a>(network: &IpNet, used: &'a [UsedNetwork]) -> Vec<&'a str> {
+    let mut listed = BTreeSet::new();
+    let mut labels = Vec::new();
+    for item in used {
+        if network.contains(&item.network) && listed.insert(item.network) {
+            labels.push(item.label.as_str());
+        }
+    }
+    labels
 }
 
 /// A network of the same family as `old` that overlaps nothing known on this machine.
@@ -246,16 +255,15 @@ fn find_free(
 fn report(conflicts: &[Conflict], wanted: &HostRequirements, row: &str) -> RowResult {
     let details: Vec<&str> = conflicts.iter().map(|item| item.detail.as_str()).collect();
     let remedies: Vec<&str> = conflicts.iter().map(|item| item.remedy.as_str()).collect();
-    let existing = format!(
-        "keeps its networks for life, so do not change them: move these addresses, or accept the overlap \
-         with host.skip = [\"{row}\"]"
+    let move_or_accept = format!(
+        "do not change them: move these addresses, or accept the overlap with host.skip = [\"{row}\"]"
     );
     let next = if wanted.knows_cluster || wanted.k3s_runs {
-        format!("the cluster {existing}")
+        format!("the cluster keeps its networks for life, so {move_or_accept}")
     } else {
         format!(
             "for a new cluster, write {} under [k3s] in /etc/muster/muster.toml on every machine, then run \
-             muster up. An existing cluster {existing}",
+             muster up. An existing cluster keeps its networks for life, so {move_or_accept}",
             remedies.join(" and ")
         )
     };
@@ -267,6 +275,7 @@ mod tests {
     use muster_core::config::testing::settings;
     use muster_core::profile::Blocks;
     use muster_sys::edge::net::netif::Address;
+    use muster_sys::edge::net::netif::routes::Route;
 
     use super::*;
     use crate::testing::copy_of;

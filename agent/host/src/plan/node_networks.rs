@@ -36,8 +36,9 @@ pub(super) fn list(live: &LiveFacts, wanted: &HostRequirements) -> Result<BTreeS
     // Unreadable peers are an error only if Muster changes the firewall, because it would then delete the rules that
     // admit them. If it only prints advice, an incomplete list does no harm.
     let peers = match wanted.peers.clone().into_result() {
+        Ok(peers) => peers.unwrap_or_default(),
         Err(unread) if wanted.open_firewall => return Err(unread),
-        peers => peers.ok().flatten().unwrap_or_default(),
+        Err(_) => BTreeSet::new(),
     };
     let addresses = live.addresses.clone().into_result()?.unwrap_or_default();
     let flannel_peers = live.vxlan_peers.clone().into_result()?.unwrap_or_default();

@@ -84,7 +84,9 @@ pub(super) fn multipath(files: &FileFacts, wanted: &HostRequirements) -> Option<
     if !starts_at_boot || !wanted.packages.contains(Package::Iscsi.word()) {
         return None;
     }
-    if *try_fact!(files.multipath_excludes_disks)? {
+    // The row is left out if multipathd has no configuration file.
+    let excludes_disks = *try_fact!(files.multipath_excludes_disks)?;
+    if excludes_disks {
         return Some(RowResult::ok("multipathd has a blacklist, or takes only disks with several paths"));
     }
     Some(RowResult::missing(

@@ -52,21 +52,24 @@ fn value_or_report<'a, T>(fact: &'a Known<T>, result: &mut RowResult) -> Option<
 fn plan_swapoff(live: &LiveFacts, result: &mut RowResult, details: &mut Vec<String>) {
     let Some(swaps) = value_or_report(&live.swaps, result).filter(|swaps| !swaps.is_empty()) else { return };
     let paths: Vec<&str> = swaps.iter().map(|swap| swap.path.as_str()).collect();
-    if let Some(manager) = value_or_report(&live.container, result) {
-        details.push(format!("active on {}, outside this {manager} container", abbreviate_list(&paths)));
-        result.findings.push((
-            HostVerdict::Missing,
-            format!(
-                "swap on {} belongs to the machine outside this {manager} container",
-                abbreviate_list(&paths)
-            ),
-            "turn it off there if you want it off; k3s runs with it".into(),
-        ));
-    } else if live.container.is_absent() {
-        details.push(format!("active on {}", abbreviate_list(&paths)));
-        for swap in swaps {
-            result.steps.push(HostAct::SwapOff { path: swap.path.clone(), priority: swap.priority });
+    let paths = abbreviate_list(&paths);
+    match &live.container {
+        Known::Absent => {
+            details.push(format!("active on {paths}"));
+            for swap in swaps {
+                result.steps.push(HostAct::SwapOff { path: swap.path.clone(), priority: swap.priority });
+            }
         }
+        Known::Yes(manager) => {
+            details.push(format!("active on {paths}, outside this {manager} container"));
+            result.findings.push((
+                HostVerdict::Missing,
+                format!("swap on {paths} belongs to the machine outside this {manager} container"),
+                "turn it off there if you want it off; k3s runs with it".into(),
+            ));
+        }
+        // This may be a container, so the swap stays on.
+        Known::Unknown(unread) => result.findings.extend(RowResult::unknown(unread).findings),
     }
 }
 
@@ -134,10 +137,12 @@ fn plan_masks(facts: &HostFacts, result: &mut RowResult, details: &mut Vec<Strin
         let swaps = config.devices.iter().filter(|device| device.is_swap);
         unit_names.extend(swaps.map(|device| swap_unit(&format!("/dev/{}", device.name))));
         // Mask a whole zram file only if all its devices are swap. Otherwise only their units are masked, below.
-        if !config.devices.is_empty() && config.devices.iter().all(|device| device.is_swap) {
-            masks_zram_file |= plan_mask(&config.override_path, &config.in_etc, result);
+        let is_all_swap = !config.devices.is_empty() && config.devices.iter().all(|device| device.is_swap);
+        if is_all_swap && plan_mask(&config.override_path, &config.in_etc, result) {
+            masks_zram_file = true;
         }
     }
+
     let Some(units) = value_or_report(&facts.files.units, result) else { return masks_zram_file };
     unit_names.extend(units.iter().filter(|(_, unit)| unit.wanted).map(|(name, _)| name.clone()));
     unit_names.extend(list_fstab_units(facts));
@@ -172,7 +177,7 @@ fn list_fstab_units(facts: &HostFacts) -> Vec<String> {
     fstab_lines(content.bytes()).filter_map(|(_, text)| unit(&text)).collect()
 }
 
-/// True if a step was planned.
+/// Plans to mask one path, unless it is masked already or cannot be read. True if a step was planned.
 fn plan_mask(path: &str, current_file: &Known<FileState>, result: &mut RowResult) -> bool {
     let before = value_or_report(current_file, result).cloned();
     if current_file.is_unknown() || before.as_ref().is_some_and(FileState::masks) {

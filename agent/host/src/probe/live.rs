@@ -43,12 +43,12 @@ pub(super) fn live(tree: &Tree, known_listeners: Option<Known<Vec<Listener>>>) -
 
 fn all_but_listeners(tree: &Tree) -> LiveFacts {
     let file_systems = tree.read_text("/proc/filesystems").map(|text| kernel::parse_filesystems(&text));
-    let mut effects = BTreeMap::new();
+    let mut module_features = BTreeMap::new();
     let mut sysctls = BTreeMap::new();
     for row in ROWS {
         match row.kind {
-            RowKind::Module(name, effect) => {
-                effects.insert(name, probe_module_effect(tree, effect, &file_systems));
+            RowKind::Module(name, evidence) => {
+                module_features.insert(name, probe_module_effect(tree, evidence, &file_systems));
             }
             RowKind::Sysctl(key, _) => {
                 sysctls.insert(key, sysctl_value(tree, key));
@@ -57,18 +57,19 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         }
     }
     sysctls.insert(LiveFacts::RP_FILTER, sysctl_value(tree, LiveFacts::RP_FILTER));
-    let (routes4, routes6) = (routes(tree, RouteTable::V4), routes(tree, RouteTable::V6));
-    let route4 = default_route_interface(&routes4);
+    let routes4 = routes(tree, RouteTable::V4);
+    let routes6 = routes(tree, RouteTable::V6);
+    let uplink = default_route_interface(&routes4);
     let k3s_config = musters_keys(&Paths::under(tree.root())).unwrap_or_default();
     LiveFacts {
         container: container(tree),
         swaps: parsed(tree, "/proc/swaps", swap::parse_swaps),
         loaded_modules: tree.read_text("/proc/modules").map(|text| kernel::parse_modules(&text)),
-        module_features: effects,
+        module_features,
         sysctls,
         proc_mounts: proc_mounts(tree),
         ra_interfaces: list_ra_interfaces(tree, &routes6),
-        uplink_accept_ra: route4
+        uplink_accept_ra: uplink
             .as_ref()
             .and_then(|name| tree.read_text(&format!("/proc/sys/net/ipv6/conf/{name}/accept_ra"))),
         k3s: k3s_process(tree),
@@ -88,9 +89,9 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         clock: Known::Yes(clock::wall_seconds()),
         cgroups: cgroups(tree),
         command_line_file: command_line_file(tree),
-        is_pod_interface_taken: is_pod_interface_taken(tree.root(), route4.yes().map(String::as_str)),
+        is_pod_interface_taken: is_pod_interface_taken(tree.root(), uplink.yes().map(String::as_str)),
         sources_toward_pods: sources_toward_pods(tree, &routes4),
-        route4,
+        route4: uplink,
         route6: default_route_interface(&routes6),
         routes: match (routes4, routes6) {
             (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
@@ -99,6 +100,7 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         addresses: addresses(tree),
         metadata_block: read_metadata_block(tree),
         vxlan_peers: vxlan_peers(tree),
+        // `live` fills this in.
         listeners: Known::Absent,
         host_ports: list_host_ports(tree.root()),
         disabled_add_ons: k3s_config.get("disable").map(ToString::to_string).unwrap_or_default(),
@@ -176,13 +178,14 @@ fn flatten<T>(known: Known<Option<T>>) -> Known<T> {
     known.and_then(|value| value.map_or(Known::Absent, Known::Yes))
 }
 
-/// Looks for a module's "effect": the path or file system type that exists once the module is loaded or built in.
+/// Whether a module's feature works. The evidence is a path or file system type that exists once the module is loaded
+/// or built in.
 pub(crate) fn probe_module_effect(
     tree: &Tree,
-    effect: ModuleEvidence,
+    evidence: ModuleEvidence,
     file_systems: &Known<BTreeSet<String>>,
 ) -> Known<()> {
-    match (effect, file_systems) {
+    match (evidence, file_systems) {
         (ModuleEvidence::Path(path), _) => tree.exists(path),
         (ModuleEvidence::FileSystem(name), Known::Yes(names)) if names.contains(name) => Known::Yes(()),
         (ModuleEvidence::FileSystem(_), Known::Yes(_) | Known::Absent) => Known::Absent,
@@ -207,7 +210,8 @@ pub fn container(tree: &Tree) -> Known<String> {
             known => return known.map(|name| name.trim().to_owned()),
         }
     }
-    if matches!(tree.read("/proc/self/ns/pid"), Ok(Some(FileState::Link { target })) if target == FIRST_PID_NAMESPACE)
+    if let Ok(Some(FileState::Link { target })) = tree.read("/proc/self/ns/pid")
+        && target == FIRST_PID_NAMESPACE
     {
         return Known::Absent;
     }
@@ -305,7 +309,8 @@ pub fn k3s_process(tree: &Tree) -> Known<String> {
         }
         let status = tree.read_text(&format!("/proc/{pid}/status"));
         let pids = status.yes().and_then(|text| text.lines().find_map(|line| line.strip_prefix("NSpid:")));
-        if pids.is_none_or(|pids| pids.split_whitespace().count() == 1) {
+        let is_in_container = pids.is_some_and(|pids| pids.split_whitespace().count() != 1);
+        if !is_in_container {
             return Known::Yes(format!("{name}, process {pid}"));
         }
     }
@@ -339,9 +344,8 @@ pub(crate) fn is_bridge_of_pods(name: &str) -> bool {
 fn init_limits(tree: &Tree) -> Known<InitLimits> {
     let limits = try_known!(tree.read_text("/proc/1/limits"));
     let status = try_yes!(tree.read_text("/proc/1/status"));
-    limits.map_or(Known::Absent, |limits| {
-        Known::of_result("/proc/1/limits", parse_init_limits(&limits, &status))
-    })
+    let Some(limits) = limits else { return Known::Absent };
+    Known::of_result("/proc/1/limits", parse_init_limits(&limits, &status))
 }
 
 fn links(tree: &Tree) -> Known<BTreeMap<String, Link>> {

@@ -49,11 +49,8 @@ fn saved_ufw(tree: &Tree) -> Known<SavedRules> {
     let defaults = try_known!(tree.read_text("/etc/default/ufw")).unwrap_or_default();
     let mut closed_chains = Vec::new();
     for (path, ipv6) in [("/etc/ufw/user.rules", false), ("/etc/ufw/user6.rules", true)] {
-        closed_chains.extend(firewall::ufw_chains(
-            &try_known!(tree.read_text(path)).unwrap_or_default(),
-            &defaults,
-            ipv6,
-        ));
+        let rules = try_known!(tree.read_text(path)).unwrap_or_default();
+        closed_chains.extend(firewall::ufw_chains(&rules, &defaults, ipv6));
     }
     Known::Yes(SavedRules { firewall: Firewall::Ufw, place: "ufw".to_owned(), closed_chains })
 }
@@ -64,8 +61,8 @@ fn saved_firewalld(tree: &Tree) -> Known<SavedRules> {
         in_etc.or_else(|| tree.read_text(&format!("/usr/lib/firewalld/zones/{zone}.xml")))
     };
     let settings = try_known!(tree.read_text("/etc/firewalld/firewalld.conf")).unwrap_or_default();
-    let zone = try_known!(read_zone(firewall::setting(&settings, "DefaultZone").unwrap_or("public")))
-        .unwrap_or_default();
+    let default_zone = firewall::setting(&settings, "DefaultZone").unwrap_or("public");
+    let zone = try_known!(read_zone(default_zone)).unwrap_or_default();
     let trusted = try_known!(read_zone("trusted")).unwrap_or_default();
     let closed_chains = [false, true]
         .into_iter()
@@ -99,26 +96,23 @@ fn saved_iptables(tree: &Tree, enabled: &Known<BTreeSet<String>>) -> Known<Vec<S
 
 /// Whether any configuration file of multipathd excludes some disks from it. `Absent` without any configuration file.
 pub(super) fn multipath_excludes_disks(tree: &Tree) -> Known<bool> {
-    let mut found = Known::Absent;
-    for path in matching_files(tree, "/etc/multipath/conf.d/*.conf")
-        .iter()
-        .map(String::as_str)
-        .chain(["/etc/multipath.conf"])
-    {
-        match tree.read_text(path).map(|text| multipath::spares_disks(&text)) {
-            Known::Yes(false) => found = Known::Yes(false),
-            Known::Absent => {}
-            yes_or_unknown => return yes_or_unknown,
+    let mut paths = matching_files(tree, "/etc/multipath/conf.d/*.conf");
+    paths.push("/etc/multipath.conf".to_owned());
+    let mut has_configuration = false;
+    for path in &paths {
+        let Some(text) = try_known!(tree.read_text(path)) else { continue };
+        if multipath::spares_disks(&text) {
+            return Known::Yes(true);
         }
+        has_configuration = true;
     }
-    found
+    if has_configuration { Known::Yes(false) } else { Known::Absent }
 }
 
-/// The files that match a path with at most one `*` in its file name.
+/// The files that match a path with one `*` in its file name. A path without one is returned as it is.
 fn matching_files(tree: &Tree, pattern: &str) -> Vec<String> {
-    let parts =
-        pattern.rsplit_once('/').and_then(|(directory, name)| Some((directory, name.split_once('*')?)));
-    let Some((directory, (start, end))) = parts else { return vec![pattern.to_owned()] };
+    let (directory, file_name) = pattern.rsplit_once('/').unwrap_or_default();
+    let Some((start, end)) = file_name.split_once('*') else { return vec![pattern.to_owned()] };
     let names = tree.list_names(directory);
     let names =
         names.yes().into_iter().flatten().filter(|name| name.starts_with(start) && name.ends_with(end));
@@ -132,8 +126,8 @@ fn saved_nftables(tree: &Tree) -> Known<Vec<SavedRules>> {
         let Some(text) = try_known!(tree.read_text(main)) else { continue };
         let included = firewall::nftables_includes(&text);
         for place in included.iter().flat_map(|path| matching_files(tree, path)).chain([main.to_owned()]) {
-            let closed_chains =
-                nftables::closed_chains(&try_known!(tree.read_text(&place)).unwrap_or_default());
+            let rules = try_known!(tree.read_text(&place)).unwrap_or_default();
+            let closed_chains = nftables::closed_chains(&rules);
             files.push(SavedRules { firewall: Firewall::Nftables, place, closed_chains });
         }
     }

@@ -3,6 +3,8 @@
 //!
 //! ```text
 //! page: id u64, flags u16, count u16, overflow u32, then its elements; two pages of metadata come first
+//! metadata: magic u32, version u32, page size u32, flags u32, root page u64, its sequence u64, freelist page u64,
+//!     number of pages u64, transaction u64, checksum u64
 //! leaf element: flags u32, offset u32, key length u32, value length u32
 //! branch element: offset u32, key length u32, page u64
 //! bucket: a leaf element whose value is its root page u64 and a sequence u64;
@@ -70,8 +72,15 @@ fn checksum(bytes: &[u8]) -> u64 {
 struct Page(Vec<u8>);
 
 enum Element<'a> {
-    Leaf { bucket: bool, key: &'a [u8], value: &'a [u8] },
+    Leaf(LeafElement<'a>),
+    /// The number of a child page.
     Branch(u64),
+}
+
+struct LeafElement<'a> {
+    is_bucket: bool,
+    key: &'a [u8],
+    value: &'a [u8],
 }
 
 impl Page {
@@ -88,12 +97,11 @@ impl Page {
                 LEAF => {
                     let field_at = |place| u32_at(&self.0, at + place).map(|number| number as usize);
                     let (offset, key_length, value_length) = (field_at(4)?, field_at(8)?, field_at(12)?);
-                    let bucket = u32_at(&self.0, at)? & BUCKET != 0;
-                    Some(Element::Leaf {
-                        bucket,
+                    Some(Element::Leaf(LeafElement {
+                        is_bucket: u32_at(&self.0, at)? & BUCKET != 0,
                         key: slice(offset, key_length)?,
                         value: slice(offset.checked_add(key_length)?, value_length)?,
-                    })
+                    }))
                 }
                 BRANCH => Some(Element::Branch(u64_at(&self.0, at + 8)?)),
                 _ => None,
@@ -125,10 +133,41 @@ enum Root {
 impl Root {
     /// Reads the value of a bucket's element.
     fn of(value: &[u8]) -> Result<Self, BoltError> {
-        match u64_at(value, 0).zip(value.get(16..)).ok_or(BoltError::Damaged("a bucket has no root"))? {
-            (0, page) => Ok(Self::Inline(page.to_vec())),
-            (id, _) => Ok(Self::Page(id)),
+        let (Some(root_page), Some(inline_page)) = (u64_at(value, 0), value.get(16..)) else {
+            return Err(BoltError::Damaged("a bucket has no root"));
+        };
+        Ok(if root_page == 0 { Self::Inline(inline_page.to_vec()) } else { Self::Page(root_page) })
+    }
+}
+
+/// The content of a metadata page. `transaction` comes first, so that the greater of two is the newer.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Meta {
+    transaction: u64,
+    page_size: u64,
+    root: u64,
+}
+
+impl Meta {
+    /// `None` unless an intact metadata page begins at offset `at`, within the first `length` bytes of the file.
+    fn read(file: &File, length: u64, at: u64) -> Option<Self> {
+        let mut bytes = [0_u8; HEADER_BYTES + META_SIZE];
+        if at + bytes.len() as u64 > length {
+            return None;
         }
+        file.read_exact_at(&mut bytes, at).ok()?;
+        let meta = &bytes[HEADER_BYTES..];
+        let is_intact = u32_at(meta, 0)? == MAGIC
+            && u32_at(meta, 4)? == VERSION
+            && u64_at(meta, META_BODY_BYTES)? == checksum(&meta[..META_BODY_BYTES]);
+        if !is_intact {
+            return None;
+        }
+        Some(Self {
+            transaction: u64_at(meta, 48)?,
+            page_size: u32_at(meta, 8)?.into(),
+            root: u64_at(meta, 16)?,
+        })
     }
 }
 
@@ -143,25 +182,14 @@ pub struct Bolt {
 impl Bolt {
     /// Opens the database in the first `length` bytes of a file.
     pub fn open(file: File, length: u64) -> Result<Self, BoltError> {
-        // Returns the transaction, the page size and the root of an intact metadata page.
-        let read_meta = |at: u64| {
-            let mut bytes = [0_u8; HEADER_BYTES + META_SIZE];
-            if at + bytes.len() as u64 > length {
-                return None;
-            }
-            file.read_exact_at(&mut bytes, at).ok()?;
-            let meta = &bytes[HEADER_BYTES..];
-            let is_intact = u32_at(meta, 0)? == MAGIC
-                && u32_at(meta, 4)? == VERSION
-                && u64_at(meta, META_BODY_BYTES)? == checksum(&meta[..META_BODY_BYTES]);
-            is_intact.then_some((u64_at(meta, 48)?, u64::from(u32_at(meta, 8)?), u64_at(meta, 16)?))
-        };
-        // The second metadata page starts one page in, and the first may be damaged, so try every page size. The
-        // intact page with the newest transaction wins.
-        let sizes = (9..=16).map(|power| 1_u64 << power);
-        let second_pages = sizes.filter_map(|at| read_meta(at).filter(|(_, page_size, _)| *page_size == at));
-        let newest = second_pages.chain(read_meta(0)).max();
-        let (transaction, page_size, root) = newest.ok_or(BoltError::Damaged("its metadata is not whole"))?;
+        let first_meta = Meta::read(&file, length, 0);
+        // The second metadata page starts one page in. The first may be damaged, so try every page size.
+        let second_metas = (9..=16).map(|power| 1_u64 << power).filter_map(|page_size| {
+            Meta::read(&file, length, page_size).filter(|meta| meta.page_size == page_size)
+        });
+        let newest = second_metas.chain(first_meta).max();
+        let Meta { transaction, page_size, root } =
+            newest.ok_or(BoltError::Damaged("its metadata is not whole"))?;
         if !page_size.is_power_of_two() || !(512..=65_536).contains(&page_size) {
             return Err(BoltError::Damaged("its pages have no size that pages have"));
         }
@@ -178,10 +206,12 @@ impl Bolt {
         let mut visited_roots = std::collections::BTreeSet::new();
         let mut pending = vec![Root::Page(self.root)];
         while let Some(root) = pending.pop() {
-            if matches!(root, Root::Page(id) if !visited_roots.insert(id)) {
+            if let Root::Page(id) = root
+                && !visited_roots.insert(id)
+            {
                 return Err(BoltError::Damaged("its pages lead in a circle"));
             }
-            self.walk(self.root_page(&root)?, &mut |(is_bucket, _, value)| {
+            self.walk(self.root_page(&root)?, &mut |LeafElement { is_bucket, value, .. }| {
                 if is_bucket {
                     pending.push(Root::of(value)?);
                 }
@@ -225,12 +255,13 @@ impl Bolt {
     /// The buckets, in the order of their names.
     pub fn buckets(&self) -> Result<Vec<BoltBucket>, BoltError> {
         let mut found = Vec::new();
-        self.walk(self.page(self.root)?, &mut |(is_bucket, name, value)| {
+        self.walk(self.page(self.root)?, &mut |LeafElement { is_bucket, key, value }| {
             if !is_bucket {
                 return Ok(());
             }
-            let (root, sequence) = (Root::of(value)?, u64_at(value, 8).unwrap_or_default());
-            found.push(BoltBucket { name: name.to_vec(), sequence, root });
+            let root = Root::of(value)?;
+            let sequence = u64_at(value, 8).unwrap_or_default();
+            found.push(BoltBucket { name: key.to_vec(), sequence, root });
             Ok(())
         })?;
         Ok(found)
@@ -238,7 +269,7 @@ impl Bolt {
 
     /// Calls a function for every key of a bucket with its value, in order.
     pub fn for_each_entry(&self, bucket: &BoltBucket, visit: EntryVisitor<'_>) -> Result<(), BoltError> {
-        self.walk(self.root_page(&bucket.root)?, &mut |(_, key, value)| visit(key, value))
+        self.walk(self.root_page(&bucket.root)?, &mut |element| visit(element.key, element.value))
     }
 
     /// The greatest key of a bucket. This reads only one page of each level.
@@ -247,7 +278,7 @@ impl Bolt {
         for _ in 0..MAX_DEPTH {
             let Some(last) = page.count().checked_sub(1) else { return Ok(None) };
             page = match page.element(last)? {
-                Element::Leaf { key, .. } => return Ok(Some(key.to_vec())),
+                Element::Leaf(element) => return Ok(Some(element.key.to_vec())),
                 Element::Branch(id) => self.page(id)?,
             };
         }
@@ -265,16 +296,18 @@ impl Bolt {
                 path.pop();
                 continue;
             }
+            let index = *next;
             *next += 1;
-            match page.element(*next - 1)? {
-                Element::Leaf { bucket, key, value } => {
-                    if previous_key.as_deref().is_some_and(|previous| previous >= key) {
+            match page.element(index)? {
+                Element::Leaf(element) => {
+                    if previous_key.as_deref().is_some_and(|previous| previous >= element.key) {
                         return Err(BoltError::Damaged("its keys are out of order"));
                     }
+                    // Reuse the buffer, to save one allocation for each key.
                     let previous = previous_key.get_or_insert_default();
                     previous.clear();
-                    previous.extend_from_slice(key);
-                    visit((bucket, key, value))?;
+                    previous.extend_from_slice(element.key);
+                    visit(element)?;
                 }
                 Element::Branch(id) => {
                     visited_pages += 1;
@@ -291,8 +324,7 @@ impl Bolt {
     }
 }
 
-/// A callback for each element of a leaf. It receives whether the element is a bucket, its key and its value.
-type LeafVisitor<'a> = dyn FnMut((bool, &[u8], &[u8])) -> Result<(), BoltError> + 'a;
+type LeafVisitor<'a> = dyn FnMut(LeafElement<'_>) -> Result<(), BoltError> + 'a;
 
 /// Writes a database from its beginning to its end: every key once, in order.
 pub struct Writer {
@@ -308,17 +340,22 @@ pub struct TreeWriter<'a> {
     writer: &'a mut Writer,
     name: Vec<u8>,
     sequence: u64,
-    leaf: Leaf,
+    builder: TreeBuilder,
 }
 
 /// Fills the leaf pages of one tree, and then writes the branch pages above them.
 #[derive(Default)]
-struct Leaf {
+struct TreeBuilder {
     /// The flags, key and value of each element of the page that is being filled.
     elements: Vec<(u32, Vec<u8>, Vec<u8>)>,
     bytes: usize,
-    /// First keys of the pages that are written, and their numbers.
-    written_pages: Vec<(Vec<u8>, u64)>,
+    written_pages: Vec<WrittenPage>,
+}
+
+/// What a branch page records about one of its children.
+struct WrittenPage {
+    first_key: Vec<u8>,
+    id: u64,
 }
 
 impl Writer {
@@ -332,11 +369,16 @@ impl Writer {
 
     /// Starts the next bucket, with the name and sequence of `like`. Buckets must come in the order of their names.
     pub fn bucket(&mut self, like: &BoltBucket) -> TreeWriter<'_> {
-        TreeWriter { name: like.name.clone(), sequence: like.sequence, leaf: Leaf::default(), writer: self }
+        TreeWriter {
+            name: like.name.clone(),
+            sequence: like.sequence,
+            builder: TreeBuilder::default(),
+            writer: self,
+        }
     }
 
     /// Writes a page and returns its number.
-    fn page(&mut self, flags: u16, count: usize, body: &[u8]) -> Result<u64, BoltError> {
+    fn write_page(&mut self, flags: u16, count: usize, body: &[u8]) -> Result<u64, BoltError> {
         let pages = (HEADER_BYTES + body.len()).div_ceil(PAGE_BYTES);
         let count = u16::try_from(count).map_err(|_| BoltError::Damaged("a page has too many elements"))?;
         self.out.write_all(&self.next.to_le_bytes())?;
@@ -352,12 +394,12 @@ impl Writer {
 
     /// Writes the list of buckets, and returns the file and its length.
     pub fn finish(mut self) -> Result<(File, u64), BoltError> {
-        let mut leaf = Leaf::default();
+        let mut builder = TreeBuilder::default();
         for (name, value) in std::mem::take(&mut self.buckets) {
-            leaf.put(&mut self, BUCKET, &name, &value)?;
+            builder.put(&mut self, BUCKET, &name, &value)?;
         }
-        let root = leaf.finish(&mut self)?;
-        let free = self.page(FREELIST, 0, &[])?;
+        let root = builder.finish(&mut self)?;
+        let free = self.write_page(FREELIST, /* count: */ 0, &[])?;
         let pages = self.next;
         let mut file = self.out.into_inner().map_err(|error| BoltError::Io(error.into_error()))?;
         for id in 0..2_u64 {
@@ -383,16 +425,16 @@ impl Writer {
 impl TreeWriter<'_> {
     /// Writes a key with its value. Keys must come in order.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), BoltError> {
-        self.leaf.put(self.writer, 0, key, value)
+        self.builder.put(self.writer, /* flags: */ 0, key, value)
     }
 
     pub fn finish(self) -> Result<(), BoltError> {
-        let Self { writer, name, sequence, leaf } = self;
-        let empty = leaf.elements.is_empty() && leaf.written_pages.is_empty();
-        let root = if empty { 0 } else { leaf.finish(writer)? };
+        let Self { writer, name, sequence, builder } = self;
+        let is_empty = builder.elements.is_empty() && builder.written_pages.is_empty();
+        let root = if is_empty { 0 } else { builder.finish(writer)? };
         let mut value = [root.to_le_bytes(), sequence.to_le_bytes()].concat();
         // An empty bucket is stored inline, as the header of a leaf page without elements.
-        if empty {
+        if is_empty {
             value.extend([0; 8]);
             value.extend(LEAF.to_le_bytes());
             value.extend([0; 6]);
@@ -402,7 +444,7 @@ impl TreeWriter<'_> {
     }
 }
 
-impl Leaf {
+impl TreeBuilder {
     fn put(&mut self, writer: &mut Writer, flags: u32, key: &[u8], value: &[u8]) -> Result<(), BoltError> {
         let bytes = ELEMENT_BYTES + key.len() + value.len();
         if !self.elements.is_empty() && HEADER_BYTES + self.bytes + bytes > PAGE_BYTES {
@@ -418,6 +460,7 @@ impl Leaf {
         self.bytes = 0;
         let (mut body, mut data) = (Vec::new(), Vec::new());
         for (index, (flags, key, value)) in elements.iter().enumerate() {
+            // The keys and values follow all elements, and an offset counts from its own element.
             let offset = (elements.len() - index) * ELEMENT_BYTES + data.len();
             for number in [*flags, offset as u32, key.len() as u32, value.len() as u32] {
                 body.extend(number.to_le_bytes());
@@ -426,9 +469,9 @@ impl Leaf {
             data.extend_from_slice(value);
         }
         body.extend(data);
-        let id = writer.page(LEAF, elements.len(), &body)?;
-        let first = elements.into_iter().next().map(|(_, key, _)| key).unwrap_or_default();
-        self.written_pages.push((first, id));
+        let id = writer.write_page(LEAF, elements.len(), &body)?;
+        let first_key = elements.into_iter().next().map(|(_, key, _)| key).unwrap_or_default();
+        self.written_pages.push(WrittenPage { first_key, id });
         Ok(())
     }
 
@@ -441,31 +484,45 @@ impl Leaf {
         while level.len() > 1 {
             let mut parent_level = Vec::new();
             let mut rest = level.as_slice();
-            while let Some((first, _)) = rest.first() {
-                let mut bytes = HEADER_BYTES;
-                let fits = |(key, _): &&(Vec<u8>, u64)| {
-                    bytes += ELEMENT_BYTES + key.len();
-                    bytes <= PAGE_BYTES
-                };
-                // At least two, because each level must be shorter than the one below it.
-                let count = rest.iter().take_while(fits).count().max(2).min(rest.len());
-                let (page, later) = rest.split_at(count);
-                let (mut body, mut data) = (Vec::new(), Vec::new());
-                for (index, (key, id)) in page.iter().enumerate() {
-                    let offset = (count - index) * ELEMENT_BYTES + data.len();
-                    body.extend((offset as u32).to_le_bytes());
-                    body.extend((key.len() as u32).to_le_bytes());
-                    body.extend(id.to_le_bytes());
-                    data.extend_from_slice(key);
-                }
-                body.extend(data);
-                parent_level.push((first.clone(), writer.page(BRANCH, count, &body)?));
+            while !rest.is_empty() {
+                let (children, later) = rest.split_at(count_children_for_branch(rest));
+                parent_level.push(write_branch(writer, children)?);
                 rest = later;
             }
             level = parent_level;
         }
-        Ok(level[0].1)
+        Ok(level[0].id)
     }
+}
+
+/// How many of these pages, counted from the first, go into the next branch page.
+fn count_children_for_branch(pages: &[WrittenPage]) -> usize {
+    let mut bytes = HEADER_BYTES;
+    for (count, page) in pages.iter().enumerate() {
+        bytes += ELEMENT_BYTES + page.first_key.len();
+        // Take two even if they overflow the page, because each level must be shorter than the one below it.
+        if bytes > PAGE_BYTES && count >= 2 {
+            return count;
+        }
+    }
+    pages.len()
+}
+
+/// Writes the branch page above `children`, which must not be empty.
+fn write_branch(writer: &mut Writer, children: &[WrittenPage]) -> Result<WrittenPage, BoltError> {
+    let mut body = Vec::new();
+    let mut keys = Vec::new();
+    for (index, child) in children.iter().enumerate() {
+        // The keys follow all elements, and an offset counts from its own element.
+        let offset = (children.len() - index) * ELEMENT_BYTES + keys.len();
+        body.extend((offset as u32).to_le_bytes());
+        body.extend((child.first_key.len() as u32).to_le_bytes());
+        body.extend(child.id.to_le_bytes());
+        keys.extend_from_slice(&child.first_key);
+    }
+    body.extend(keys);
+    let id = writer.write_page(BRANCH, children.len(), &body)?;
+    Ok(WrittenPage { first_key: children[0].first_key.clone(), id })
 }
 
 #[cfg(any(test, feature = "testing"))]

@@ -49,6 +49,7 @@ impl BackupDir {
         made.map_err(FsError::changing(&self.0, "create a directory in"))
     }
 
+    /// Moves a finished backup into the directory.
     pub fn put(&self, id: &str, file: &Path) -> Result<(), FsError> {
         let path = self.path(id).unwrap_or_else(|| self.0.join("unnamed"));
         fs::rename(file, &path)?;
@@ -85,28 +86,29 @@ impl BackupDir {
     /// All backups, the latest last, with the sizes of their files. Files that cannot be read are left out.
     pub fn list(&self) -> Known<Vec<(BackupHeader, u64)>> {
         let Some(names) = try_known!(fs::known_names(&self.0)) else { return Known::Yes(Vec::new()) };
-        let mut found: Vec<(BackupHeader, u64)> = names
-            .iter()
-            .filter_map(|name| {
-                let path = self.path(name.strip_suffix(BACKUP_EXTENSION)?)?;
-                let size = fs::known_metadata(&path)
-                    .assume_absent("the backup is then neither offered nor pruned")?
-                    .len();
-                let header = pack::about(&path).ok()?;
-                name.starts_with(&header.id).then_some((header, size))
-            })
-            .collect();
+        let mut found: Vec<(BackupHeader, u64)> =
+            names.iter().filter_map(|name| self.describe(name)).collect();
 
         // A backup's rank orders it only among those with the same CA: one cluster and its restores. So group the
         // backups by CA, and order the groups by the time of their last backup.
         found.sort_by_key(|(header, _)| header.taken_unix);
         rule::inherit_recoveries(found.iter_mut().map(|(header, _)| header));
+        // `found` is sorted by time, so each CA's last backup overwrites the earlier ones in this map.
         let last_taken: BTreeMap<CaHash, i64> =
             found.iter().map(|(header, _)| (header.ca.clone(), header.taken_unix)).collect();
         found.sort_by(|(one, _), (other, _)| {
             (last_taken.get(&one.ca), one.rank()).cmp(&(last_taken.get(&other.ca), other.rank()))
         });
         Known::Yes(found)
+    }
+
+    /// The header and size of a file. `None` if it cannot be read, or is not the backup that its name says.
+    fn describe(&self, name: &str) -> Option<(BackupHeader, u64)> {
+        let path = self.path(name.strip_suffix(BACKUP_EXTENSION)?)?;
+        let file =
+            fs::known_metadata(&path).assume_absent("the backup is then neither offered nor pruned")?;
+        let header = pack::about(&path).ok()?;
+        name.starts_with(&header.id).then_some((header, file.len()))
     }
 
     /// Deletes the expired backups of the cluster with this CA and of its restores, apart from `except`.

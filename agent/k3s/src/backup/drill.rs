@@ -1,13 +1,12 @@
 //! Starts k3s in a sandbox, for two kinds of test. A "drill" restores a backup there, and counts its objects
 //! through a real API server. A "rehearsal" tries new flags or a new k3s release before the cluster gets them.
 //!
-//! The sandbox is a systemd service with its own network, mounts and limits. It cannot reach the cluster, because
-//! the restored copy would take over load balancers and volumes. Its data has every secret, so it is deleted at
-//! the end.
+//! The sandbox is a systemd service with its own network, mounts and limits. It cannot reach the cluster, because the
+//! restored copy would take over load balancers and volumes. Its data has every secret, so it is deleted at the end.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -25,10 +24,11 @@ use serde_json::{Value, json};
 use super::pack::{self, PackError, SNAPSHOT};
 use super::rehearsal::{Rehearsal, SENTINEL_ARGUMENT};
 use super::sandbox_flags::SandboxFlags;
+use super::sandbox_limits::{self, is_left_out};
 use super::sandbox_load::Load;
 use super::sandbox_lock::lock_sandbox;
 use super::verify::verify_database;
-use super::{Finder, sandbox_limits, snapshot};
+use super::{Finder, snapshot};
 use crate::config::place;
 use crate::config::render::{UNSET_VARIABLES, WantedFile, unit_path};
 use crate::etcd::bootstrap;
@@ -84,6 +84,8 @@ pub const LAST_DRILL: StateFile<DrillResult> =
 pub const LAST_VERIFIED_AT: StateFile<i64> =
     StateFile::json("backup-verified.json", "the next test of a backup writes it again");
 
+const NO_BACKUP: Option<Backup<'static>> = None;
+
 /// The backup on which a sandbox starts.
 #[derive(Clone, Copy)]
 struct Backup<'a> {
@@ -105,13 +107,17 @@ pub async fn run(
 ) -> anyhow::Result<DrillResult> {
     let _lock = lock_sandbox(&settings.state_dir, SERVICE).await?;
 
-    let (began, at_unix) = (clock::now(), clock::wall_seconds());
-    let outcome = run_in_sandbox(settings, Some(Backup { finder, id, peers }), init, None).await;
+    let began = clock::now();
+    let at_unix = clock::wall_seconds();
+    let outcome =
+        run_in_sandbox(settings, Some(Backup { finder, id, peers }), init, /* rehearsal: */ None).await;
     let seconds = (clock::now() - began).as_secs();
     let (objects, failed) = match outcome {
         Ok(objects) => (objects, None),
-        // This machine could not run the drill. Unless it was only overloaded, verify the backup without k3s.
+        Err(SandboxFailure::Bad(cause)) => (0, Some(cause)),
         Err(SandboxFailure::CannotTest(cause)) if cause.is::<MachineTooBusy>() => return Err(cause),
+        // This machine cannot run a drill, so verify the backup without k3s. That can prove damage, but it does not
+        // count as a drill that has passed.
         Err(SandboxFailure::CannotTest(cause)) => match verify_copy(finder, id, peers).await {
             Ok(objects) => {
                 LAST_VERIFIED_AT.replace(&settings.state_dir, &at_unix)?;
@@ -122,7 +128,6 @@ pub async fn run(
             Err(SandboxFailure::CannotTest(_)) => return Err(cause),
             Err(SandboxFailure::Bad(damage)) => (0, Some(damage)),
         },
-        Err(SandboxFailure::Bad(cause)) => (0, Some(cause)),
     };
     let drill_result = DrillResult { id: id.to_owned(), at_unix, objects, seconds, failed };
     LAST_DRILL.replace(&settings.state_dir, &drill_result)?;
@@ -164,7 +169,7 @@ pub async fn rehearse(
     // data, that k3s at least knows their names.
     let [changed, _] = rehearsals;
     if changed.has_local_arguments()
-        && let Some(cause) = try_rehearsal(settings, None, init, &changed.with_local_arguments()).await?
+        && let Some(cause) = try_rehearsal(settings, NO_BACKUP, init, &changed.with_local_arguments()).await?
         && is_refused_argument(&cause)
     {
         return Ok(Some(cause));
@@ -187,29 +192,32 @@ pub async fn rehearse_flags(
 ) -> anyhow::Result<Option<String>> {
     let _lock = lock_sandbox(&settings.state_dir, REHEARSAL_SERVICE).await?;
 
-    match (rehearse_control_plane(settings, init, flags).await?, flags.kubelet_rehearsal()) {
-        (None, Some(node)) => rehearse_node(settings, init, &node).await,
-        (failure, _) => Ok(failure),
+    if let Some(cause) = rehearse_control_plane(settings, init, flags).await? {
+        return Ok(Some(cause));
     }
+    let Some(kubelet) = flags.kubelet_rehearsal() else { return Ok(None) };
+    rehearse_kubelet(settings, init, &kubelet).await
 }
 
 /// Returns the cause if the kubelet or kube-proxy refuses one of the operator's arguments. The run always fails,
 /// because the last argument is the invalid `SENTINEL_ARGUMENT`. If that one is refused, all others were accepted.
-async fn rehearse_node(
+async fn rehearse_kubelet(
     settings: &Settings,
     init: &dyn Init,
-    node: &Rehearsal,
+    rehearsal: &Rehearsal,
 ) -> anyhow::Result<Option<String>> {
-    let cause = try_rehearsal(settings, None, init, node).await?.unwrap_or_default();
+    let cause = try_rehearsal(settings, NO_BACKUP, init, rehearsal).await?.unwrap_or_default();
     ensure!(is_refused_argument(&cause), "the kubelet has not read its arguments: {cause}");
 
-    Ok(Some(cause).filter(|cause| !cause.contains(SENTINEL_ARGUMENT)))
+    Ok(if cause.contains(SENTINEL_ARGUMENT) { None } else { Some(cause) })
 }
 
 fn is_refused_argument(cause: &str) -> bool {
     logtext::classify(cause).is_some_and(|found| found.rule == Rule::K3sComponentArgument)
 }
 
+/// Returns the cause if the flags make the control plane fail. The first run has all arguments. If it fails without
+/// refusing one, a local argument may be the reason, so the test is repeated without those.
 async fn rehearse_control_plane(
     settings: &Settings,
     init: &dyn Init,
@@ -220,7 +228,7 @@ async fn rehearse_control_plane(
         return Ok(None);
     }
 
-    let Some(cause) = try_rehearsal(settings, None, init, &with_local).await? else { return Ok(None) };
+    let Some(cause) = try_rehearsal(settings, NO_BACKUP, init, &with_local).await? else { return Ok(None) };
     if is_refused_argument(&cause) {
         return Ok(Some(cause));
     }
@@ -229,7 +237,7 @@ async fn rehearse_control_plane(
         tracing::info!("k3s refuses none of this machine's flags, and the sandbox cannot try them: {cause}");
         return Ok(None);
     }
-    compare_rehearsals(settings, None, init, [flags, &Rehearsal::default()]).await
+    compare_rehearsals(settings, NO_BACKUP, init, [flags, &Rehearsal::default()]).await
 }
 
 /// Runs one rehearsal. Returns the cause if k3s failed.
@@ -246,8 +254,7 @@ async fn try_rehearsal(
     }
 }
 
-/// Runs the changed k3s. If it fails, runs the current one as a control, to rule out the sandbox and a slow
-/// machine.
+/// Runs the changed k3s. If it fails, runs the current one as a control, to rule out the sandbox and a slow machine.
 async fn compare_rehearsals(
     settings: &Settings,
     backup: Option<Backup<'_>>,
@@ -257,14 +264,14 @@ async fn compare_rehearsals(
     let began = clock::now();
     let Some(cause) = try_rehearsal(settings, backup, init, changed).await? else { return Ok(None) };
     let control_began = clock::now();
+    let change_took = control_began - began;
     if let Some(cause) = try_rehearsal(settings, backup, init, current).await? {
         bail!("the sandbox fails without the change, too: {cause}");
     }
     let control_took = clock::now() - control_began;
     let timeout = find_rehearsal_timeout(settings);
     // A timeout counts against the change only if the control needed less than half of the time.
-    let failed_before_timeout = control_began - began < timeout;
-    ensure!(failed_before_timeout || control_took * 2 < timeout, "this machine is too slow for it: {cause}");
+    ensure!(change_took < timeout || control_took * 2 < timeout, "this machine is too slow for it: {cause}");
     Ok(Some(cause))
 }
 
@@ -303,7 +310,9 @@ async fn run_in_sandbox(
     // Stopping the unit while it still counts objects fails it, and systemd would then call the machine degraded.
     init.forget_failure(service(rehearsal)).await;
     fs::remove_tree(&sandbox)?;
-    outcome.and_then(|objects| Ok(stopped.map(|()| objects)?))
+    let objects = outcome?;
+    stopped?;
+    Ok(objects)
 }
 
 /// The first fatal line that k3s has logged after `start_line`, the line with which this run began.
@@ -366,16 +375,9 @@ async fn prepare_and_run(
         format!("k3s starts on backup {id}, {} ms after the boot", clock::since_boot().as_millis());
     fs::remove_tree(sandbox)?;
     fs::create_directory(sandbox, 0o700)?;
-    // A drill prefers a remote copy of the backup, because a restore after a disaster depends on those.
-    let found = match (backup, rehearsal) {
-        (Some(Backup { finder, id, peers }), None) => Some((
-            finder.clone(),
-            finder.find_preferring_remote(id, peers, sandbox).await.map_err(bad_backup)?,
-        )),
-        (Some(Backup { finder, id, peers }), Some(_)) => {
-            Some((finder.clone(), finder.find(id, peers, sandbox).await?))
-        }
-        (None, _) => None,
+    let found = match backup {
+        Some(backup) => Some((backup.finder.clone(), find_file(backup, sandbox, rehearsal).await?)),
+        None => None,
     };
     let write_files = {
         let (settings, sandbox) = (settings.clone(), sandbox.to_owned());
@@ -388,13 +390,14 @@ async fn prepare_and_run(
             write_sandbox_files(&settings, data, &sandbox, rehearsal.as_ref(), &start_line)
         }
     };
-    let free = tokio::task::spawn_blocking(write_files).await??;
+    let free_mib = tokio::task::spawn_blocking(write_files).await??;
+    // A drill's timeout depends on the snapshot, which has only now been written.
     let timeout = rehearsal_timeout.unwrap_or_else(|| find_drill_timeout(sandbox));
     init.reload().await?;
-    tracing::info!(id, free_mib = free, "a backup is tried in a sandbox");
+    tracing::info!(id, free_mib, "a backup is tried in a sandbox");
 
     let load = Load::read();
-    match start_and_count(init, sandbox, rehearsal, &start_line, timeout, free).await {
+    match start_and_count(init, sandbox, rehearsal, &start_line, timeout, free_mib).await {
         // Only a drill checks the load, because a rehearsal's control run already reveals a slow machine.
         Err(SandboxFailure::Bad(cause)) if rehearsal.is_none() && Load::read().was_starved_since(&load) => {
             Err(MachineTooBusy(cause).into())
@@ -403,19 +406,31 @@ async fn prepare_and_run(
     }
 }
 
-/// Starts the sandbox, and waits until `count`, which the unit runs next to k3s, has written its result. `free` is
-/// the memory that was free before, in MiB.
+/// The path of the backup's file, which is fetched into `sandbox` if necessary.
+async fn find_file(
+    Backup { finder, id, peers }: Backup<'_>,
+    sandbox: &Path,
+    rehearsal: Option<&Rehearsal>,
+) -> Result<PathBuf, SandboxFailure> {
+    if rehearsal.is_some() {
+        return Ok(finder.find(id, peers, sandbox).await?);
+    }
+    // A drill prefers a remote copy, because a restore after a disaster depends on those. It fails if it finds no copy.
+    finder.find_preferring_remote(id, peers, sandbox).await.map_err(bad_backup)
+}
+
+/// Starts the sandbox, and waits until `count`, which the unit runs next to k3s, has written its result.
 async fn start_and_count(
     init: &dyn Init,
     sandbox: &Path,
     rehearsal: Option<&Rehearsal>,
     start_line: &str,
     timeout: Duration,
-    free: u64,
+    free_mib: u64,
 ) -> Result<u64, SandboxFailure> {
     let service = service(rehearsal);
     // Note when the unit last failed, so that an old failure does not count for this run.
-    let old_failure = match init.state(service).await {
+    let old_failure_at = match init.state(service).await {
         Known::Yes(state) if state.active == "failed" => Some(state.since_monotonic_us),
         _ => None,
     };
@@ -424,13 +439,14 @@ async fn start_and_count(
     let counted = sandbox.join("counted.json");
     while clock::now() < deadline {
         let state = init.state(service).await;
-        let failure = state
-            .yes()
-            .filter(|state| state.active == "failed" && Some(state.since_monotonic_us) != old_failure);
-        // If k3s was killed, systemd sets the unit's `result`, but leaves it "activating" while `count` waits for k3s.
-        let this_run = failure.or(state.yes().filter(|state| state.active == "activating"));
+        let has_failed = state.yes().is_some_and(|state| {
+            state.active == "failed" && Some(state.since_monotonic_us) != old_failure_at
+        });
+        // "activating" is a state of this run too: if k3s has ended, systemd sets the unit's `result`, but leaves it
+        // "activating" while `count` waits for k3s.
+        let this_run = state.yes().filter(|state| has_failed || state.active == "activating");
         if sandbox_limits::ran_out_of_memory(Path::new("/"), service, this_run) {
-            return Err(anyhow!("the sandbox ran out of memory, of which {free} MiB were free").into());
+            return Err(anyhow!("the sandbox ran out of memory, of which {free_mib} MiB were free").into());
         }
         // A rehearsal of the kubelet ignores the count, because the API may serve before the kubelet reads its
         // arguments.
@@ -442,18 +458,18 @@ async fn start_and_count(
                 Counted::Err(cause) => Err(SandboxFailure::Bad(cause)),
             };
         }
-        // Check the log too, because systemd may still wait for the count although k3s has exited.
-        let may_have_ended = rehearsal.is_some() || this_run.is_some_and(|state| state.result == "exit-code");
-        if may_have_ended
-            && let Known::Yes(log) = init.tail(service, 1_000).await
+        // Check the log too, because systemd may still wait for the count although k3s has exited. A rehearsal
+        // always does so, and a drill only once systemd has seen an exit code.
+        let has_exited = this_run.is_some_and(|state| state.result == "exit-code");
+        if (rehearsal.is_some() || has_exited)
+            && let Known::Yes(log) = init.tail(service, /* lines: */ 1_000).await
             && let Some(fatal_line) = find_fatal_line(&log, start_line)
         {
             return Err(SandboxFailure::Bad(format!("k3s has ended: {fatal_line}")));
         }
-        if failure.is_some() {
-            let log = init.tail(service, 3).await;
-            let log = log.yes().map(|log| Vec::from_iter(log.lines().map(logtext::clean)).join("; "));
-            let log = log.unwrap_or_default();
+        if has_failed {
+            let log = init.tail(service, /* lines: */ 3).await.yes().cloned().unwrap_or_default();
+            let log = Vec::from_iter(log.lines().map(logtext::clean)).join("; ");
             return Err(SandboxFailure::Bad(format!("k3s did not start with it: {log}")));
         }
         tokio::time::sleep(Duration::from_millis(if rehearsal.is_some() { 1_000 } else { 250 })).await;
@@ -481,11 +497,12 @@ impl SandboxData {
 
 /// Returns how many MiB are free.
 fn require_memory(needed: u64) -> anyhow::Result<u64> {
-    let free = free_mib().context("Muster cannot tell how much memory is free")?;
+    let free = read_free_mib().context("Muster cannot tell how much memory is free")?;
     ensure!(free >= needed, "{free} MiB of memory are free, and {needed} are needed");
     Ok(free)
 }
 
+/// Decrypts a backup into the sandbox, checks that the machine has room for it, and prepares its snapshot for k3s.
 fn unpack(
     settings: &Settings,
     finder: &Finder,
@@ -493,35 +510,32 @@ fn unpack(
     sandbox: &Path,
     rehearsal: Option<&Rehearsal>,
 ) -> Result<SandboxData, SandboxFailure> {
-    let open = sandbox.join("open");
-    fs::create_directory(&open, 0o700)?;
-    let (_, manifest) = pack::open(file, &finder.key, Some(&open)).map_err(bad_backup)?;
-    let from = open.join(SNAPSHOT);
-    let length = snapshot::verify_checksum(&from).map_err(bad_backup)?;
-    let needed = sandbox_limits::estimate_memory_mib(length);
+    let unpacked = sandbox.join("open");
+    fs::create_directory(&unpacked, 0o700)?;
+    let (_, manifest) = pack::open(file, &finder.key, Some(&unpacked)).map_err(bad_backup)?;
+    let original = unpacked.join(SNAPSHOT);
+    let original_bytes = snapshot::verify_checksum(&original).map_err(bad_backup)?;
+
+    let needed_mib = sandbox_limits::estimate_memory_mib(original_bytes);
     // A quarter of the free memory stays with the machine's own work.
-    let free = require_memory(needed * 4 / 3)?;
+    let free_mib = require_memory(needed_mib * 4 / 3)?;
     let unpacks_programs = rehearsal.is_some_and(|rehearsal| rehearsal.binary.is_some());
-    finder.backup_dir.ensure_room(length * 3 + if unpacks_programs { PROGRAMS_BYTES } else { 0 })?;
-    let target = sandbox.join("snapshot");
-    let to = fs::create_new(&target)?;
+    finder.backup_dir.ensure_room(original_bytes * 3 + if unpacks_programs { PROGRAMS_BYTES } else { 0 })?;
+
+    let prepared = sandbox.join("snapshot");
+    let to = fs::create_new(&prepared)?;
     let history = PasswordHistory::of(settings);
     let passwords = history.newest();
     let rekey = |entries| bootstrap::for_restore(entries, &[passwords], &history);
-    snapshot::write_with_raised_revision(
-        &from,
-        length,
-        snapshot::REVISION_INCREMENT,
-        &sandbox_limits::is_left_out,
-        &rekey,
-        to,
-    )
-    .map_err(bad_backup)?;
-    let length = snapshot::verify_checksum(&target).map_err(bad_backup)?;
+    let increment = snapshot::REVISION_INCREMENT;
+    snapshot::write_with_raised_revision(&original, original_bytes, increment, &is_left_out, &rekey, to)
+        .map_err(bad_backup)?;
+
+    let prepared_bytes = snapshot::verify_checksum(&prepared).map_err(bad_backup)?;
     let snapshot::Summary { objects, encryption, .. } =
-        snapshot::summary(&target, length).map_err(bad_backup)?;
-    let flags = SandboxFlags::read(&open, &manifest, encryption)?;
-    Ok(SandboxData { snapshot_bytes: Some(length), objects, flags, needed_mib: needed, free_mib: free })
+        snapshot::summary(&prepared, prepared_bytes).map_err(bad_backup)?;
+    let flags = SandboxFlags::read(&unpacked, &manifest, encryption)?;
+    Ok(SandboxData { snapshot_bytes: Some(prepared_bytes), objects, flags, needed_mib, free_mib })
 }
 
 /// Writes the files of the sandbox. Returns how many MiB of memory are free.
@@ -537,7 +551,8 @@ fn write_sandbox_files(
     if let Some(binary) = rehearsal.and_then(|rehearsal| rehearsal.binary.clone()) {
         // The unit mounts the programs that k3s has unpacked in `data_dir`. Name a directory that does not exist, so
         // that the other release unpacks its own into the sandbox.
-        (paths.binary, paths.data_dir) = (binary, sandbox.join("none"));
+        paths.data_dir = sandbox.join("none");
+        paths.binary = binary;
     }
     let history = PasswordHistory::of(settings);
     let passwords = history.newest();
@@ -561,20 +576,31 @@ fn write_sandbox_files(
     Ok(free_mib)
 }
 
-fn free_mib() -> Option<u64> {
+fn read_free_mib() -> Option<u64> {
     let text = fs::known_text(Path::new("/proc/meminfo"));
     let line = text.yes()?.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
     line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok().map(|kib| kib >> 10)
 }
 
-/// For each pod CIDR: its family as a flag of `ip`, and an address and a gateway from the documentation ranges.
-fn addresses(cluster_cidr: &str) -> Vec<(&'static str, &'static str, &'static str)> {
-    let is_ipv6 = |network: &str| network.contains(':');
-    let choose = |network: &str| match is_ipv6(network) {
-        true => ("-6", "2001:db8::1", "2001:db8::2"),
-        false => ("-4", "192.0.2.1", "192.0.2.2"),
-    };
-    cluster_cidr.split(',').map(choose).collect()
+/// The sandbox's address in one IP family, from the ranges that are reserved for documentation.
+struct Address {
+    ip: &'static str,
+    prefix_bits: u8,
+    gateway: &'static str,
+    /// The option of the program `ip` that selects the family.
+    family: &'static str,
+    /// Further arguments of `ip address add`.
+    options: &'static str,
+}
+
+const IPV4: Address =
+    Address { ip: "192.0.2.1", prefix_bits: 30, gateway: "192.0.2.2", family: "-4", options: "" };
+const IPV6: Address =
+    Address { ip: "2001:db8::1", prefix_bits: 126, gateway: "2001:db8::2", family: "-6", options: " nodad" };
+
+/// One address for each pod CIDR.
+fn addresses(cluster_cidr: &str) -> impl Iterator<Item = Address> {
+    cluster_cidr.split(',').map(|network| if network.contains(':') { IPV6 } else { IPV4 })
 }
 
 /// k3s's configuration: an API server over etcd, without any component that acts on the objects.
@@ -586,8 +612,7 @@ fn config(
     snapshot_bytes: u64,
 ) -> String {
     let at = |name: &str| sandbox.join(name).display().to_string();
-    let ips: Vec<&str> =
-        addresses(&settings.k3s.cluster_cidr).into_iter().map(|(_, address, _)| address).collect();
+    let ips: Vec<&str> = addresses(&settings.k3s.cluster_cidr).map(|address| address.ip).collect();
     let mut keys = json!({
         "data-dir": at("k3s"),
         "token-file": at("token"),
@@ -616,8 +641,10 @@ fn config(
     for (flag, values) in rehearsal.into_iter().flat_map(|rehearsal| &rehearsal.arguments) {
         keys[flag] = if flag.ends_with("-arg") { json!(values) } else { json!(values.last()) };
         // A component runs only if it has arguments to try.
-        if let "kube-controller-manager-arg" | "kube-scheduler-arg" = &**flag {
-            keys[flag.replace("kube-", "disable-").replace("-arg", "")] = Value::Bool(false);
+        match flag.as_str() {
+            "kube-controller-manager-arg" => keys["disable-controller-manager"] = Value::Bool(false),
+            "kube-scheduler-arg" => keys["disable-scheduler"] = Value::Bool(false),
+            _ => {}
         }
     }
     if rehearsal.is_some_and(Rehearsal::is_kubelet_rehearsal) {
@@ -635,6 +662,7 @@ fn config(
     format!("{keys}\n")
 }
 
+/// The sandbox's systemd unit. It gives k3s a network that leads nowhere, restores the snapshot, and starts k3s.
 fn unit(
     paths: &Paths,
     sandbox: &Path,
@@ -648,11 +676,9 @@ fn unit(
     // k3s chooses where to unpack its programs before it reads the file of `--config`.
     let files = format!("--data-dir {at}/k3s --config {at}/config.yaml");
     let links: String = addresses(&settings.k3s.cluster_cidr)
-        .into_iter()
-        .map(|(family, address, gateway)| {
-            let (bits, more) = if family == "-6" { (126, " nodad") } else { (30, "") };
+        .map(|Address { ip, prefix_bits, gateway, family, options }| {
             format!(
-                "ExecStartPre=/usr/bin/env ip {family} address add {address}/{bits} dev drill0{more}\n\
+                "ExecStartPre=/usr/bin/env ip {family} address add {ip}/{prefix_bits} dev drill0{options}\n\
                  ExecStartPre=/usr/bin/env ip {family} route add default via {gateway} dev drill0\n"
             )
         })
@@ -687,8 +713,8 @@ OOMScoreAdjust=1000
 MemoryMax={memory_mib}M
 CPUWeight=10
 IOWeight=10
-TimeoutStartSec={bound}
-RuntimeMaxSec={bound}
+TimeoutStartSec={timeout}
+RuntimeMaxSec={timeout}
 TimeoutStopSec=20
 ExecStartPre=/usr/bin/env ip link add drill0 type veth peer name drill1
 ExecStartPre=/usr/bin/env ip link set drill0 up
@@ -700,7 +726,7 @@ ExecStopPost=-/usr/bin/env rm -rf {at}/open {at}/snapshot {at}/k3s/server
 Restart=no
 ",
         data = unit_path(&paths.data_dir.join("data")),
-        bound = find_drill_timeout(sandbox).as_secs(),
+        timeout = find_drill_timeout(sandbox).as_secs(),
     )
 }
 

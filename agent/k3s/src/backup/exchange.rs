@@ -30,6 +30,10 @@ pub const CONNECTION_TIMEOUT: Duration = Duration::from_secs(1_800);
 const CHECK_EVERY_BYTES: u64 = 64 << 20;
 /// The rate limit of a download, because etcd uses the same disk.
 const MAX_BYTES_PER_SECOND: u64 = 40 << 20;
+const MAX_LIST_BYTES: usize = 64 << 10;
+const MAX_ERROR_BODY_BYTES: usize = 4_096;
+/// The ID that requests the list instead of a backup.
+const LIST_ID: &str = "";
 
 fn signed_text(challenge: &str, id: &str) -> String {
     format!("{challenge} GET {PATH}{id}")
@@ -48,7 +52,7 @@ fn answer<T>(
     challenges: &Challenges,
 ) -> Response<Body> {
     let id =
-        request.uri().path().strip_prefix(PATH).filter(|id| id.is_empty() || backup_dir.path(id).is_some());
+        request.uri().path().strip_prefix(PATH).filter(|id| *id == LIST_ID || backup_dir.path(id).is_some());
     let (Some(id), Some(key), &Method::GET) = (id, key, request.method()) else {
         return response(StatusCode::NOT_FOUND, "there are only backups\n");
     };
@@ -57,7 +61,7 @@ fn answer<T>(
     if verified.is_none() {
         return challenges.issue();
     }
-    // Only the empty ID has no path here.
+    // Only `LIST_ID` has no path here.
     let Some(path) = backup_dir.path(id) else { return answer_list(backup_dir) };
     match File::open(&path) {
         Ok(file) => Response::new(Body::from(tokio::fs::File::from_std(file))),
@@ -92,10 +96,10 @@ pub async fn list(http: &Http, from: SocketAddr, key: &BackupKey) -> anyhow::Res
     const TIMEOUT: Duration = Duration::from_secs(2);
 
     let url = format!("http://{from}{PATH}");
-    let proof = fetch_authorization(http, &url, "", key, TIMEOUT).await?;
+    let proof = fetch_authorization(http, &url, LIST_ID, key, TIMEOUT).await?;
     let credentials = Credentials::Proof(&proof);
-    let answer =
-        http.get(&HttpRequest { credentials, ..HttpRequest::anonymous(&url, TIMEOUT, 64 << 10) }).await?;
+    let request = HttpRequest { credentials, ..HttpRequest::anonymous(&url, TIMEOUT, MAX_LIST_BYTES) };
+    let answer = http.get(&request).await?;
     anyhow::ensure!(answer.status == 200, "{url} answers {}", answer.status);
     Ok(String::from_utf8_lossy(&answer.body).lines().map(str::to_owned).collect())
 }
@@ -126,8 +130,9 @@ pub async fn fetch(
         Ok(Duration::from_millis(bytes * 1_000 / MAX_BYTES_PER_SECOND).saturating_sub(elapsed))
     };
     let credentials = Credentials::Proof(&proof);
-    let request = HttpRequest { credentials, ..HttpRequest::anonymous(&url, CONNECTION_TIMEOUT, 4_096) };
-    let answer = http.stream(&request, None, &mut write).await?;
+    let request =
+        HttpRequest { credentials, ..HttpRequest::anonymous(&url, CONNECTION_TIMEOUT, MAX_ERROR_BODY_BYTES) };
+    let answer = http.stream(&request, /* body: */ None, &mut write).await?;
     anyhow::ensure!(answer.status == 200, "{url} answers {}: {}", answer.status, answer.excerpt());
     Ok(to.sync_all()?)
 }

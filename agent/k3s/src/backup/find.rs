@@ -66,8 +66,8 @@ impl Finder {
             }
         }
         let Some(store) = &self.store else { return Err(last_error) };
-        let stored = store.list().await?;
-        let stored = stored.into_iter().rev().find(|backup| backup.id == id);
+        let listed = store.list().await?;
+        let stored = listed.into_iter().rev().find(|backup| backup.id == id);
         let stored = stored.with_context(|| format!("{last_error:#}, and it is not in the bucket"))?;
         self.backup_dir.ensure_room(stored.bytes)?;
         fs::remove(&file)?;

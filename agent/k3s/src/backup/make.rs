@@ -3,6 +3,7 @@
 //! number orders the backups. `Certificate` is the cluster's birth certificate.
 
 use std::collections::BTreeMap;
+use std::fs::Metadata;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,6 +34,7 @@ use crate::config::memory_reserve;
 use crate::etcd::EtcdReader;
 use crate::passwords::PasswordHistory;
 
+const DATABASE: &str = "server/db/etcd/member/snap/db";
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_FILES: usize = 500;
 /// The timeout for listing the store, which must not prevent a backup if it hangs.
@@ -129,10 +131,10 @@ impl BackupMaker {
         k3s: &str,
         why: Reason,
     ) -> anyhow::Result<BackupHeader> {
-        let database = self.paths.data_dir.join("server/db/etcd/member/snap/db");
-        let size = fs::known_metadata(&database).into_result()?.map_or(0, |found| found.len());
+        let database = self.paths.data_dir.join(DATABASE);
+        let database_bytes = fs::known_metadata(&database).into_result()?.map_or(0, |found| found.len());
         // Room for the snapshot and for the backup.
-        self.backup_dir.ensure_room(size.saturating_mul(2))?;
+        self.backup_dir.ensure_room(database_bytes.saturating_mul(2))?;
         let scratch = self.backup_dir.scratch_dir()?;
         let sequences = self.list_sequences(&certificate.cluster_id).await;
         // Avoid two backups in one second: an older Muster orders them by name, and the names would sort randomly.
@@ -141,24 +143,19 @@ impl BackupMaker {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         let taken_unix = clock::wall_seconds();
-        let recovery = muster_sys::ledger::peek(&self.paths.state_dir)?
-            .map(|record| record.recovery.map_or(0, |last| last.number));
+        let ledger = muster_sys::ledger::peek(&self.paths.state_dir)?;
+        let recovery = ledger.map(|record| record.recovery.map_or(0, |last| last.number));
         let snapshot_file = match self.datastore {
             Some(_) => None,
-            None if self.is_etcd_stopped => {
-                let file = scratch.path().join("snapshot");
-                let copy = move || snapshot::copy_database(&database, &file).map(|()| file);
-                Some(tokio::task::spawn_blocking(copy).await??)
-            }
-            None => Some(self.snapshot(http, scratch.path(), size).await?),
+            None => Some(self.take_snapshot(http, scratch.path(), database_bytes).await?),
         };
         // List the PersistentVolumeClaims after the snapshot, so that the list includes all that the snapshot has.
         let manifest = Manifest { local_claims: self.locate_local_claims(http).await, ..Manifest::default() };
         let revisions = revision::FILE.read(&self.paths.state_dir).into_result()?;
         // Three bytes for the name, and 16 for the salt.
-        let random: [u8; 19] = clock::random()?;
+        let [first, second, third, salt @ ..] = clock::random::<19>()?;
         let about = BackupHeader {
-            id: rule::name(taken_unix, [random[0], random[1], random[2]]),
+            id: rule::name(taken_unix, [first, second, third]),
             cluster: self.cluster.clone(),
             cluster_id: certificate.cluster_id.clone(),
             era: certificate.era,
@@ -170,7 +167,7 @@ impl BackupMaker {
             revision: 0,
             recovery,
             k3s: k3s.to_owned(),
-            salt: hex::encode(&random[3..]),
+            salt: hex::encode(salt),
             // `token` says which token of a rotation decrypts the backup, and `key_mark` is the key's fingerprint.
             token: self.key.age(),
             sequence: Some(next_sequence(taken_unix, sequences)),
@@ -183,8 +180,7 @@ impl BackupMaker {
             .await?
     }
 
-    /// The node of each PVC with a local volume. `None` if the API does not answer, which must not prevent a
-    /// backup.
+    /// The node of each PVC with a local volume. `None` if the API does not answer, which must not prevent a backup.
     async fn locate_local_claims(&self, http: &Http) -> Option<BTreeMap<String, String>> {
         if self.is_etcd_stopped {
             return None;
@@ -193,10 +189,16 @@ impl BackupMaker {
         api.assume_absent("the backup then records no local volumes")?.locate_local_claims().await.ok()
     }
 
-    async fn snapshot(&self, http: &Http, scratch: &Path, bytes: u64) -> anyhow::Result<PathBuf> {
+    /// Writes a snapshot of etcd's database, which has this many `bytes`, into `scratch`.
+    async fn take_snapshot(&self, http: &Http, scratch: &Path, bytes: u64) -> anyhow::Result<PathBuf> {
+        let file = scratch.join("snapshot");
+        if self.is_etcd_stopped {
+            let database = self.paths.data_dir.join(DATABASE);
+            let copy = move || snapshot::copy_database(&database, &file).map(|()| file);
+            return Ok(tokio::task::spawn_blocking(copy).await??);
+        }
         let etcd = EtcdReader::local(http, &self.paths)
             .required("this machine has no etcd: take the backup on a server")?;
-        let file = scratch.join("snapshot");
         etcd.snapshot(fs::create_new(&file)?, snapshot::estimate_copy_time(bytes)).await?;
         Ok(file)
     }
@@ -211,8 +213,9 @@ impl BackupMaker {
         if let Some(file) = snapshot_file {
             let length = snapshot::verify_checksum(file)?;
             let summary = snapshot::summary(file, length)?;
-            (manifest.objects, manifest.tokens, about.revision) =
-                (summary.objects, summary.tokens, summary.revision);
+            manifest.objects = summary.objects;
+            manifest.tokens = summary.tokens;
+            about.revision = summary.revision;
         }
         anyhow::ensure!(
             manifest.can_be_decrypted_with(&self.passwords),
@@ -220,7 +223,7 @@ impl BackupMaker {
         );
         let backup_file = scratch.path().join("backup");
         let to = fs::create_new(&backup_file)?;
-        let files = self.files(&mut manifest.omitted)?;
+        let files = self.read_files(&mut manifest.omitted)?;
         if let Some((path, cause)) = manifest.omitted.first_key_value() {
             tracing::warn!(path, cause, all = manifest.omitted.len(), "files are left out of the backup");
         }
@@ -232,7 +235,8 @@ impl BackupMaker {
     }
 
     /// The operator's files for k3s and Muster, except those that contain a secret of the cluster or its database.
-    fn files(&self, omitted: &mut BTreeMap<String, String>) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
+    /// Other files that are left out are added to `omitted`.
+    fn read_files(&self, omitted: &mut BTreeMap<String, String>) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
         let mut secrets = self.secrets.clone();
         // The database's password may be short, and occur in any file by chance. So a file is left out for it only
         // if it holds nothing but the password, or contains the database's whole URL.
@@ -280,29 +284,17 @@ fn collect(
     let mut pending: Vec<PathBuf> = roots.iter().rev().cloned().collect();
     while let Some(path) = pending.pop() {
         let name = path.to_string_lossy().into_owned();
-        // `Absent` means nothing to save, and `Unknown` carries the reason why a file is omitted.
-        let mut read = || {
-            // Follow symbolic links only for the roots themselves.
-            let entry = try_yes!(if roots.contains(&path) {
-                fs::known_metadata(&path)
-            } else {
-                fs::known_entry(&path)
-            });
-            if entry.is_dir() {
-                pending.extend(try_yes!(fs::known_names(&path)).iter().rev().map(|name| path.join(name)));
-                return Known::Absent;
+        // Follow symbolic links only for the roots themselves.
+        let entry = if roots.contains(&path) { fs::known_metadata(&path) } else { fs::known_entry(&path) };
+        let content = entry.and_then(|entry| {
+            if !entry.is_dir() {
+                return read_within_limits(&path, &entry, found.len());
             }
-            if !entry.is_file() {
-                Known::unknown("", "it is not a regular file")
-            } else if entry.len() > MAX_FILE_BYTES {
-                Known::unknown("", "it is larger than 1 MiB")
-            } else if found.len() >= MAX_FILES {
-                Known::unknown("", format!("a backup holds at most {MAX_FILES} files"))
-            } else {
-                fs::known_bytes(&path)
-            }
-        };
-        match read() {
+            pending.extend(try_yes!(fs::known_names(&path)).iter().rev().map(|name| path.join(name)));
+            // A directory has no content of its own to save.
+            Known::Absent
+        });
+        match content {
             Known::Yes(content) if !is_secret(&content) => found.push((name, content)),
             Known::Yes(_) | Known::Absent => {}
             Known::Unknown(unread) => _ = omitted.insert(name, unread.cause.into_owned()),
@@ -310,6 +302,19 @@ fn collect(
     }
     found.sort();
     found
+}
+
+/// The content of a file. `Unknown` carries the reason why a backup with `files_so_far` files must omit it.
+fn read_within_limits(path: &Path, entry: &Metadata, files_so_far: usize) -> Known<Vec<u8>> {
+    if !entry.is_file() {
+        Known::unknown("the file", "it is not a regular file")
+    } else if entry.len() > MAX_FILE_BYTES {
+        Known::unknown("the file", "it is larger than 1 MiB")
+    } else if files_so_far >= MAX_FILES {
+        Known::unknown("the file", format!("a backup holds at most {MAX_FILES} files"))
+    } else {
+        fs::known_bytes(path)
+    }
 }
 
 fn contains_secret(content: &[u8], secret: &Secret) -> bool {

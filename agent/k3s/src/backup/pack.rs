@@ -1,5 +1,4 @@
-//! The file format of a backup: a plain-text description, then an archive that is encrypted with the cluster
-//! token.
+//! The file format of a backup: a plain-text description, then an archive that is encrypted with the cluster token.
 //!
 //! ```text
 //! muster-backup 1\n
@@ -104,12 +103,11 @@ impl BackupHeader {
 
     /// Explains why this key cannot decrypt the backup, after a [`PackError::Undecryptable`].
     pub fn explain_decryption_failure(&self, key: &BackupKey) -> &'static str {
+        // The derived key is not used, so the header lines can be empty.
+        let covers_token = key.derive_file_key(self.token.as_deref(), /* header lines: */ "").is_some();
         match &self.key_mark {
             Some(mark) if *mark != key.folder_id() => "the token is not that of its cluster",
-            // This only tests whether `key` covers the backup's token, so the header lines can be empty.
-            _ if key.derive_file_key(self.token.as_deref(), "").is_none() => {
-                "it needs another token, which muster token rotate has made"
-            }
+            _ if !covers_token => "it needs another token, which muster token rotate has made",
             Some(_) => "the token is right, but the file is damaged or cut off",
             None => "it cannot be decrypted with this cluster's token, or it is damaged",
         }
@@ -225,7 +223,7 @@ impl<W: Write> EncryptingWriter<W> {
     }
 
     fn finish(mut self) -> io::Result<W> {
-        self.encrypt_chunk(true)?;
+        self.encrypt_chunk(/* is_last: */ true)?;
         Ok(self.to)
     }
 }
@@ -234,7 +232,7 @@ impl<W: Write> Write for EncryptingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // A full chunk waits until it is known whether another one follows.
         if self.chunk.len() == CHUNK_BYTES {
-            self.encrypt_chunk(false)?;
+            self.encrypt_chunk(/* is_last: */ false)?;
         }
         let part = bytes.len().min(CHUNK_BYTES - self.chunk.len());
         self.chunk.extend_from_slice(&bytes[..part]);
@@ -268,9 +266,9 @@ impl<R: BufRead> DecryptingReader<R> {
             Some(bytes)
         };
         let Some(opened) = decrypt(is_last, chunk.clone()) else {
-            // If the file was cut at the end of a chunk, that chunk decrypts as a non-final one.
-            // If an earlier chunk has decrypted, the key is right, so an unreadable last chunk was cut, too.
-            let is_truncated = is_last && (self.number > 0 || decrypt(false, chunk).is_some());
+            // If the key is right and only the last chunk fails, the file was cut. The key is right if it has
+            // decrypted an earlier chunk, or if it decrypts this one as a chunk that is not the last.
+            let is_truncated = is_last && (self.number > 0 || decrypt(/* is_last: */ false, chunk).is_some());
             let ends_early = PackError::Damaged("its end is missing".to_owned());
             return Err(io::Error::other(if is_truncated { ends_early } else { PackError::Undecryptable }));
         };
@@ -342,7 +340,7 @@ pub fn write(
         chunk: Vec::with_capacity(CHUNK_BYTES + TAG_BYTES),
         number: 0,
     };
-    let mut archive = tar::Builder::new(zstd::Encoder::new(encryptor, 3)?);
+    let mut archive = tar::Builder::new(zstd::Encoder::new(encryptor, /* level: */ 3)?);
     let mut put = |name: &str, length: u64, from: &mut dyn Read| -> io::Result<()> {
         let mut header = tar::Header::new_gnu();
         header.set_size(length);
@@ -365,15 +363,17 @@ pub fn write(
     }
     let text = serde_json::to_vec_pretty(&manifest).map_err(io::Error::other)?;
     put(MANIFEST, text.len() as u64, &mut text.as_slice())?;
-    let file = archive.into_inner()?.finish()?.finish()?;
-    file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
+    let compressor = archive.into_inner()?;
+    let encryptor = compressor.finish()?;
+    let buffered_file = encryptor.finish()?;
+    buffered_file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
     Ok(())
 }
 
 /// Reads the two header lines. Returns the description, and the lines' text, from which the key is derived.
 fn read_header(from: &mut impl BufRead) -> Result<(BackupHeader, String), PackError> {
     let mut lines = String::new();
-    let mut line = |max_bytes: u64| {
+    let mut append_line = |max_bytes: u64| {
         // If it is not text, it is another kind of file.
         (&mut *from).take(max_bytes).read_line(&mut lines).map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => PackError::NotABackup,
@@ -381,8 +381,8 @@ fn read_header(from: &mut impl BufRead) -> Result<(BackupHeader, String), PackEr
         })
     };
     // Leave room for a longer version number.
-    line(MAGIC.len() as u64 + 8)?;
-    line(MAX_LINE_BYTES)?;
+    append_line(MAGIC.len() as u64 + 8)?;
+    append_line(MAX_LINE_BYTES)?;
     let Some(rest) = lines.strip_prefix(MAGIC) else {
         return Err(match lines.lines().next().and_then(|line| line.strip_prefix("muster-backup ")) {
             Some(version) => PackError::Newer(format!("format {version}")),
@@ -409,8 +409,7 @@ pub fn about(path: &Path) -> Result<BackupHeader, PackError> {
     read_header(&mut BufReader::new(File::open(path)?)).map(|(about, _)| about)
 }
 
-/// Reads a whole backup, and compares every file with its checksum. With a directory, the files are written
-/// there.
+/// Reads a whole backup, and compares every file with its checksum. With a directory, the files are written there.
 pub fn open(
     path: &Path,
     key: &BackupKey,
@@ -446,8 +445,8 @@ fn read_archive<R: Read>(archive: &mut tar::Archive<R>, into: Option<&Path>) -> 
             continue;
         }
         let mut from = HashingReader::new(&mut entry);
-        match into.map(|into| create_file_in(into, &name)).transpose()? {
-            Some(mut target) => io::copy(&mut from, &mut target)?,
+        match into {
+            Some(into) => io::copy(&mut from, &mut create_file_in(into, &name)?)?,
             None => io::copy(&mut from, &mut io::sink())?,
         };
         sums.insert(name, from.hex());
@@ -474,8 +473,7 @@ fn create_file_in(into: &Path, name: &str) -> Result<File, PackError> {
     fs::create_new(&path).map_err(|error| PackError::Io(io::Error::other(error)))
 }
 
-/// Fuzzes the header of a backup and its unencrypted archive. Nothing may be written outside the target
-/// directory.
+/// Fuzzes the header of a backup and its unencrypted archive. Nothing may be written outside the target directory.
 #[cfg(any(test, feature = "testing", fuzzing))]
 pub fn fuzz(input: &[u8]) {
     let _ = parse_header(input);

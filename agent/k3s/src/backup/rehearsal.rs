@@ -1,6 +1,5 @@
-//! Describes a rehearsal: a test of new flags or a new k3s release in the sandbox of `drill.rs`. Arguments that
-//! need the machine's files or addresses are called "local". They cannot work there, so only their names are
-//! checked.
+//! Describes a rehearsal: a test of new flags or a new k3s release in the sandbox of `drill.rs`. Arguments that need
+//! the machine's files or addresses are called "local". They cannot work there, so only their names are checked.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,7 +20,7 @@ const REHEARSABLE_FLAGS: &str = "kube-apiserver-arg etcd-arg kube-controller-man
     etcd-expose-metrics etcd-snapshot-retention secrets-encryption service-node-port-range supervisor-metrics";
 const FEATURE_GATES: &str = "feature-gates=";
 const KUBELET: &str = "kubelet-arg";
-const NODE_FLAGS: [&str; 2] = [KUBELET, "kube-proxy-arg"];
+const KUBE_PROXY: &str = "kube-proxy-arg";
 /// An invalid argument that keeps the kubelet from starting in the sandbox. k3s sorts it last, and the kubelet
 /// reports the first argument that it refuses. So if it reports this sentinel, it has accepted all others.
 pub(super) const SENTINEL_ARGUMENT: &str = "zz-no-such-flag";
@@ -53,35 +52,21 @@ impl Rehearsal {
 
     /// Sorts a server's arguments, by flag, into those that can work in the sandbox and those that are skipped.
     fn of_arguments(mut all: BTreeMap<String, Vec<String>>) -> Self {
-        let mut gates = Vec::new();
-        // Give all feature gates to the API server. It knows the kubelet's too, because k3s's components share a
-        // process.
-        for flag in ["kubelet-arg", "kube-proxy-arg", API_SERVER] {
-            let (of_gates, rest): (Vec<String>, _) =
-                all.remove(flag).unwrap_or_default().into_iter().partition(|arg| arg.contains(FEATURE_GATES));
-            gates.extend(of_gates.iter().filter_map(|arg| Some(arg.split_once(FEATURE_GATES)?.1.to_owned())));
-            all.insert(flag.to_owned(), rest);
-        }
-        if !gates.is_empty() {
-            all.entry(API_SERVER.to_owned()).or_default().push(format!("{FEATURE_GATES}{}", gates.join(",")));
-        }
+        move_feature_gates_to_api_server(&mut all);
+
         let mut arguments = BTreeMap::new();
         let mut skipped = Vec::new();
         let mut local_arguments = BTreeMap::new();
         for (flag, values) in all {
-            // Skip a local argument's whole family (such as `oidc-*`), because k3s refuses the rest without it.
-            let family = |arg: &str| name(arg).split('-').next().unwrap_or_default().to_owned();
-            let local_families: Vec<String> =
-                values.iter().filter(|arg| is_local(arg)).map(|arg| family(arg)).collect();
             let is_rehearsable = REHEARSABLE_FLAGS.split(' ').any(|listed| listed == flag);
-            let (usable, rest): (Vec<_>, Vec<_>) =
-                values.into_iter().partition(|arg| is_rehearsable && !local_families.contains(&family(arg)));
-            let shown = |arg| {
-                if flag.ends_with("-arg") { format!("{flag} {}", name(arg)) } else { flag.clone() }
-            };
-            skipped.extend(rest.iter().map(String::as_str).map(shown));
-            if is_rehearsable && !rest.is_empty() {
-                local_arguments.insert(flag.clone(), rest);
+            if !is_rehearsable {
+                skipped.extend(values.iter().map(|arg| describe(&flag, arg)));
+                continue;
+            }
+            let (local, usable) = split_local(values);
+            skipped.extend(local.iter().map(|arg| describe(&flag, arg)));
+            if !local.is_empty() {
+                local_arguments.insert(flag.clone(), local);
             }
             if !usable.is_empty() {
                 arguments.insert(flag, usable);
@@ -149,6 +134,33 @@ impl Rehearsal {
     }
 }
 
+/// Gives all feature gates to the API server. It knows the kubelet's too, because k3s's components share a process.
+fn move_feature_gates_to_api_server(all: &mut BTreeMap<String, Vec<String>>) {
+    let mut gates = Vec::new();
+    for flag in [KUBELET, KUBE_PROXY, API_SERVER] {
+        let Some(values) = all.get_mut(flag) else { continue };
+        gates.extend(values.iter().filter_map(|arg| Some(arg.split_once(FEATURE_GATES)?.1.to_owned())));
+        values.retain(|arg| !arg.contains(FEATURE_GATES));
+    }
+    if !gates.is_empty() {
+        all.entry(API_SERVER.to_owned()).or_default().push(format!("{FEATURE_GATES}{}", gates.join(",")));
+    }
+}
+
+/// Splits arguments into the local ones and the others. A local argument takes its whole family (such as `oidc-*`)
+/// with it, because k3s refuses the rest of the family without it.
+fn split_local(values: Vec<String>) -> (Vec<String>, Vec<String>) {
+    let family = |arg: &str| name(arg).split('-').next().unwrap_or_default().to_owned();
+    let local_families: Vec<String> =
+        values.iter().filter(|arg| is_local(arg)).map(|arg| family(arg)).collect();
+    values.into_iter().partition(|arg| local_families.contains(&family(arg)))
+}
+
+/// Names an argument without its value: `kubelet-arg max-pods`, or only the flag if that is k3s's own.
+fn describe(flag: &str, arg: &str) -> String {
+    if flag.ends_with("-arg") { format!("{flag} {}", name(arg)) } else { flag.to_owned() }
+}
+
 /// Whether an argument needs the machine's files or addresses, which the sandbox lacks. An HTTPS URL does not
 /// count, because the API server starts without reaching its OIDC issuer, for example.
 fn is_local(arg: &str) -> bool {
@@ -188,7 +200,7 @@ fn list_server_only_node_arguments(
         server_only.retain(|arg| !is_on_agents(arg) && !is_file(arg));
         (!server_only.is_empty()).then(|| (flag.to_owned(), server_only))
     };
-    NODE_FLAGS.into_iter().filter_map(list).collect()
+    [KUBELET, KUBE_PROXY].into_iter().filter_map(list).collect()
 }
 
 #[cfg(test)]

@@ -7,17 +7,22 @@ use muster_sys::edge::clock;
 
 use super::pack::{BackupHeader, Reason};
 
+const WEEK: i64 = 7 * DAY;
+
+/// Keeps the last backup of each `period`, up to an age of `max_age`.
+struct Tier {
+    period: i64,
+    max_age: i64,
+}
+
+const TIERS: [Tier; 2] = [Tier { period: DAY, max_age: WEEK }, Tier { period: WEEK, max_age: 4 * WEEK }];
+
 /// The name of a backup that is made at the time `unix`.
 pub fn name(unix: i64, random: [u8; 3]) -> String {
     format!("{}-{}", clock::utc_short(unix), hex::encode(random))
 }
 
-fn is_recent_and_manual(why: Reason, taken_unix: i64, now_unix: i64) -> bool {
-    why != Reason::Schedule && now_unix.saturating_sub(taken_unix) < 14 * DAY
-}
-
-/// Selects the backups to keep, among those of one cluster and its restores: the latest, and those of
-/// `select_by_age`.
+/// Selects the backups to keep, among those of one cluster and its restores: the latest, and those of `select_by_age`.
 pub fn select_retained<'a>(
     all: impl IntoIterator<Item = &'a BackupHeader> + Clone,
     now_unix: i64,
@@ -34,24 +39,25 @@ pub(super) fn select_by_age<'a>(
     all: impl IntoIterator<Item = &'a BackupHeader>,
     now_unix: i64,
 ) -> BTreeSet<&'a str> {
+    let mut all: Vec<&'a BackupHeader> = all.into_iter().collect();
+    all.sort_by_key(|header| (header.taken_unix, header.id.clone()));
+    let age = |header: &BackupHeader| now_unix.saturating_sub(header.taken_unix);
+
     let mut kept = BTreeSet::new();
-    // The time and ID of each period's last backup, by the period's length and number.
-    let mut last_of_period: BTreeMap<(i64, i64), (i64, &str)> = BTreeMap::new();
-    for header in all {
-        let (id, taken_unix, why) = (header.id.as_str(), header.taken_unix, header.why);
-        let age = now_unix.saturating_sub(taken_unix);
-        if age < DAY || is_recent_and_manual(why, taken_unix, now_unix) {
-            kept.insert(id);
-        }
-        for (length, max_age) in [(DAY, 7 * DAY), (7 * DAY, 28 * DAY)] {
-            if age < max_age {
-                let period = (length, taken_unix.div_euclid(length));
-                let latest = last_of_period.entry(period).or_insert((taken_unix, id));
-                *latest = (*latest).max((taken_unix, id));
-            }
+    for &header in &all {
+        let is_manual = header.why != Reason::Schedule;
+        if age(header) < DAY || (is_manual && age(header) < 2 * WEEK) {
+            kept.insert(header.id.as_str());
         }
     }
-    kept.extend(last_of_period.into_values().map(|(_, id)| id));
+    for tier in TIERS {
+        // The backups are sorted, so each period's last one overwrites the earlier ones.
+        let mut last_of_period = BTreeMap::new();
+        for &header in all.iter().filter(|header| age(header) < tier.max_age) {
+            last_of_period.insert(header.taken_unix.div_euclid(tier.period), header.id.as_str());
+        }
+        kept.extend(last_of_period.into_values());
+    }
     kept
 }
 

@@ -41,11 +41,11 @@ impl SandboxFlags {
     /// Reads the backup that is unpacked in `dir`.
     ///
     /// # Errors
-    /// If the sandbox lacks something that it needs to decrypt the objects. That does not mean that the backup is
-    /// bad.
+    /// If the sandbox lacks something that it needs to decrypt the objects. That does not mean that the backup is bad.
     pub(super) fn read(dir: &Path, manifest: &Manifest, stored_as: Encryption) -> anyhow::Result<Self> {
         // The backup's files mirror the root file system of the server that made it.
         let server = Paths { root: dir.join("files"), ..Paths::new(dir, dir) };
+        // If the flag is given several times, its last value counts.
         let provider_path = held::read_written_flags(&server, K3sRole::Server)
             .and_then(|mut flags| flags.remove(PROVIDER)?.pop());
 
@@ -61,11 +61,11 @@ impl SandboxFlags {
             }
         };
 
-        let from_drop_ins =
+        let ports_of_last_drop_in =
             own::drop_ins(&server).into_iter().rev().find_map(|mut file| file.keys.remove(NODE_PORTS));
         Ok(Self {
             has_k3s_keys: stored_as == Encryption::K3s || encryption::as_configured(&server) == Some(true),
-            node_ports: from_drop_ins.or_else(|| musters_keys(&server)?.remove(NODE_PORTS)),
+            node_ports: ports_of_last_drop_in.or_else(|| musters_keys(&server)?.remove(NODE_PORTS)),
             provider,
         })
     }

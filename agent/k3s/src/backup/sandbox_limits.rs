@@ -33,14 +33,14 @@ pub(super) fn add_quota(mut etcd_arguments: Vec<String>, snapshot_bytes: u64) ->
 /// for a large snapshot, which may consist mostly of free pages. Only the test itself shows whether such a one fits.
 pub(super) fn estimate_memory_mib(snapshot_bytes: u64) -> u64 {
     const EMPTY_MIB: u64 = 450;
+    /// Up to this size, each MiB of the snapshot costs 3 MiB more than above it.
     const SMALL_SNAPSHOT_MIB: u64 = 100;
 
     let mib = snapshot_bytes >> 20;
     EMPTY_MIB + 3 * mib.min(SMALL_SNAPSHOT_MIB) + mib * 3 / 4
 }
 
-/// The sandbox's memory limit: at least 3/4 of what is free, as decoded objects may take several times the
-/// snapshot.
+/// The sandbox's memory limit: at least 3/4 of what is free, as decoded objects may take several times the snapshot.
 pub(super) fn choose_memory_mib(needed: u64, free: u64) -> u64 {
     needed.max(free / 4 * 3)
 }

@@ -1,8 +1,7 @@
 //! etcd's snapshot: checks it, counts its content, and rewrites it with a higher revision.
 //!
-//! A snapshot is a bbolt database, followed by its SHA-256. The bbolt bucket `key` maps each etcd revision to a
-//! change, a protobuf `KeyValue`. `meta` has etcd's metadata. k3s keeps its CAs in "bootstrap" entries, one for
-//! each password.
+//! A snapshot is a bbolt database, followed by its SHA-256. The bbolt bucket `key` maps each etcd revision to a change,
+//! a protobuf `KeyValue`. `meta` has etcd's metadata. k3s keeps its CAs in "bootstrap" entries, one for each password.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
@@ -15,7 +14,7 @@ use std::time::Duration;
 use muster_sys::edge::fs::{self, FsError};
 use muster_sys::edge::protobuf::{Field, take_field};
 
-use super::bolt::{Bolt, BoltBucket, BoltError, Writer};
+use super::bolt::{Bolt, BoltBucket, BoltError, TreeWriter, Writer};
 use super::host_paths::require_directory;
 use super::pack::HashingReader;
 use crate::etcd::bootstrap::{self, Entries};
@@ -151,17 +150,22 @@ fn field_of(mut message: &[u8], wanted: u64) -> Option<&[u8]> {
     Some(b"")
 }
 
-/// Encodes etcd's `KeyValue` for a deletion, which has only the key. 2 is protobuf's wire type for bytes.
+/// Encodes etcd's `KeyValue` for a deletion, which has only the key.
 fn deletion(key: &[u8]) -> Vec<u8> {
-    [&varint(KEY << 3 | 2), &varint(key.len() as u64), key].concat()
+    bytes_field(KEY, key)
 }
 
-/// etcd's `KeyValue` of a key that is created at this revision.
+/// Encodes etcd's `KeyValue` for a key that is created at this revision.
 fn creation(key: &[u8], value: &[u8], revision: u64) -> Vec<u8> {
     // The fields 2, 3 and 4 are `create_revision`, `mod_revision` and `version`.
     let numbers = [(2, revision), (3, revision), (4, 1)]
         .map(|(field, number)| [varint(field << 3), varint(number)].concat());
-    [&deletion(key), &numbers.concat(), &varint(VALUE << 3 | 2), &varint(value.len() as u64), value].concat()
+    [bytes_field(KEY, key), numbers.concat(), bytes_field(VALUE, value)].concat()
+}
+
+fn bytes_field(field: u64, bytes: &[u8]) -> Vec<u8> {
+    const LENGTH_DELIMITED: u64 = 2;
+    [varint((field << 3) | LENGTH_DELIMITED), varint(bytes.len() as u64), bytes.to_vec()].concat()
 }
 
 fn varint(mut number: u64) -> Vec<u8> {
@@ -187,6 +191,11 @@ pub(super) fn kind(key: &[u8]) -> Option<String> {
     Some(kind)
 }
 
+/// The digits that identify the password of a bootstrap entry. `None` for any other key.
+fn bootstrap_id(key: &[u8]) -> Option<String> {
+    Some(String::from_utf8_lossy(key.strip_prefix(BOOTSTRAP)?).into_owned())
+}
+
 /// Counts the objects in a snapshot. `length` is the length of its database, as `verify_checksum` returns it.
 pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
     let bolt = Bolt::open(File::open(path)?, length)?;
@@ -199,31 +208,31 @@ pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
     // The kind's index and the encryption of each existing object, by a hash of its key, as there may be millions.
     let mut live_objects: HashMap<u64, (u32, Encryption)> = HashMap::new();
     let mut is_malformed = false;
-    bolt.for_each_entry(changes, &mut |revision, value| {
-        let (Some(number), Some(key)) = (number_of(revision), key_of(value)) else {
+    bolt.for_each_entry(changes, &mut |revision, change| {
+        let (Some(number), Some(key)) = (number_of(revision), key_of(change)) else {
             is_malformed = true;
             return Ok(());
         };
         summary.revision = number;
+        if let Some(id) = bootstrap_id(key) {
+            if is_tombstone(revision) {
+                summary.tokens.remove(&id);
+            } else {
+                summary.tokens.insert(id);
+            }
+        }
+
         let mut hasher = DefaultHasher::new();
         key.hash(&mut hasher);
         let hash = hasher.finish();
         if is_tombstone(revision) {
             live_objects.remove(&hash);
-            if let Some(digits) = key.strip_prefix(BOOTSTRAP) {
-                summary.tokens.remove(&*String::from_utf8_lossy(digits));
-            }
-            return Ok(());
-        }
-        if let Some(digits) = key.strip_prefix(BOOTSTRAP) {
-            summary.tokens.insert(String::from_utf8_lossy(digits).into_owned());
-        }
-        if let Some(kind) = kind(key) {
+        } else if let Some(kind) = kind(key) {
             let index = *kind_indices.entry(kind).or_insert_with_key(|kind| {
                 kinds.push(kind.clone());
                 (kinds.len() - 1) as u32
             });
-            live_objects.insert(hash, (index, Encryption::of(field_of(value, VALUE).unwrap_or_default())));
+            live_objects.insert(hash, (index, Encryption::of(field_of(change, VALUE).unwrap_or_default())));
         }
         Ok(())
     })?;
@@ -323,15 +332,8 @@ pub fn prepare(
         fs::remove_tree(parent)?;
         fs::create_directory(parent, 0o700)?;
     }
-    write_with_raised_revision(
-        from,
-        length,
-        REVISION_INCREMENT,
-        should_delete,
-        rekey,
-        fs::create_new(target)?,
-    )
-    .map(drop)
+    let to = fs::create_new(target)?;
+    write_with_raised_revision(from, length, REVISION_INCREMENT, should_delete, rekey, to).map(drop)
 }
 
 /// Rewrites a snapshot with a revision that is higher by `increment`, and marks everything before it as compacted, as
@@ -350,7 +352,6 @@ pub fn write_with_raised_revision(
 ) -> Result<u64, SnapshotError> {
     let bolt = Bolt::open(File::open(from)?, length)?;
     let buckets = bolt.buckets()?;
-    let mut last_revision = None;
     let mut writer = Writer::new(to)?;
     let mut revision = 0;
     // Buckets come in the order of their names, so `key` has set `revision` before `meta` needs it.
@@ -358,50 +359,13 @@ pub fn write_with_raised_revision(
         let mut tree = writer.bucket(bucket);
         match bucket.name.as_slice() {
             b"key" => {
-                let mut to_delete: BTreeSet<Vec<u8>> = BTreeSet::new();
-                let mut old_entries = Entries::new();
-                // Copy every change, and note which bootstrap entries and which `should_delete` keys exist at the end.
-                bolt.for_each_entry(bucket, &mut |change_key, change| {
-                    last_revision = number_of(change_key);
-                    if let Some(id) = key_of(change).and_then(|key| key.strip_prefix(BOOTSTRAP)) {
-                        let id = String::from_utf8_lossy(id).into_owned();
-                        match field_of(change, VALUE) {
-                            Some(value) if !is_tombstone(change_key) => {
-                                old_entries.insert(id, value.to_vec())
-                            }
-                            _ => old_entries.remove(&id),
-                        };
-                    }
-                    if let Some(object) = key_of(change).filter(|object| should_delete(object)) {
-                        if is_tombstone(change_key) {
-                            to_delete.remove(object);
-                        } else {
-                            to_delete.insert(object.to_vec());
-                        }
-                    }
-                    tree.put(change_key, &require_directory(key_of(change).unwrap_or_default(), change))
-                })?;
-                revision = last_revision.and_then(|last| last.checked_add(increment)).unwrap_or_default();
+                let state = copy_changes(&bolt, bucket, should_delete, &mut tree)?;
+                // 0 means that there is no valid revision, which is an error below.
+                revision = state.last_revision.and_then(|last| last.checked_add(increment)).unwrap_or(0);
                 if i64::try_from(revision).is_err() {
                     return Err(SnapshotError::NotEtcd("its counter of changes is too high"));
                 }
-                // Append one transaction at the new revision, with the deletions and the new bootstrap entries.
-                let at = |index| revision_key(revision, index);
-                let new_entries = rekey(old_entries.clone())
-                    .map_err(|error| SnapshotError::Passwords(error.to_string()))?;
-                let key = |id: &String| [BOOTSTRAP, id.as_bytes()].concat();
-                to_delete.extend(old_entries.keys().filter(|id| !new_entries.contains_key(*id)).map(key));
-                let mut index = 0;
-                for object in to_delete {
-                    tree.put(&[&at(index)[..], b"t"].concat(), &deletion(&object))?;
-                    index += 1;
-                }
-                for (id, value) in new_entries.iter().filter(|(id, _)| !old_entries.contains_key(*id)) {
-                    tree.put(&at(index), &creation(&key(id), value, revision))?;
-                    index += 1;
-                }
-                // An empty change ensures that the new revision exists.
-                tree.put(&at(index), b"")?;
+                append_transaction(revision, state, rekey, &mut tree)?;
             }
             b"meta" => {
                 let mut metadata: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
@@ -427,6 +391,70 @@ pub fn write_with_raised_revision(
     file.write_all(&sum)?;
     file.sync_all()?;
     Ok(revision)
+}
+
+/// The state of a snapshot after its last change.
+#[derive(Default)]
+struct FinalState {
+    last_revision: Option<u64>,
+    bootstrap_entries: Entries,
+    /// The existing keys for which `should_delete` is true.
+    to_delete: BTreeSet<Vec<u8>>,
+}
+
+/// Copies every change into `tree`, and makes local-path's volumes require their directory.
+fn copy_changes(
+    bolt: &Bolt,
+    changes: &BoltBucket,
+    should_delete: &dyn Fn(&[u8]) -> bool,
+    tree: &mut TreeWriter<'_>,
+) -> Result<FinalState, BoltError> {
+    let mut state = FinalState::default();
+    bolt.for_each_entry(changes, &mut |revision, change| {
+        state.last_revision = number_of(revision);
+        let Some(key) = key_of(change) else { return tree.put(revision, change) };
+        if let Some(id) = bootstrap_id(key) {
+            match field_of(change, VALUE) {
+                Some(value) if !is_tombstone(revision) => state.bootstrap_entries.insert(id, value.to_vec()),
+                _ => state.bootstrap_entries.remove(&id),
+            };
+        }
+        if should_delete(key) {
+            if is_tombstone(revision) {
+                state.to_delete.remove(key);
+            } else {
+                state.to_delete.insert(key.to_vec());
+            }
+        }
+        tree.put(revision, &require_directory(key, change))
+    })?;
+    Ok(state)
+}
+
+/// Appends one transaction at `revision`, with the deletions and the new bootstrap entries.
+fn append_transaction(
+    revision: u64,
+    FinalState { bootstrap_entries: old_entries, mut to_delete, .. }: FinalState,
+    rekey: Rekey<'_>,
+    tree: &mut TreeWriter<'_>,
+) -> Result<(), SnapshotError> {
+    let new_entries =
+        rekey(old_entries.clone()).map_err(|error| SnapshotError::Passwords(error.to_string()))?;
+    let bootstrap_key = |id: &String| [BOOTSTRAP, id.as_bytes()].concat();
+    to_delete.extend(old_entries.keys().filter(|id| !new_entries.contains_key(*id)).map(bootstrap_key));
+
+    let mut index = 0;
+    for key in to_delete {
+        let tombstone = [&revision_key(revision, index)[..], b"t"].concat();
+        tree.put(&tombstone, &deletion(&key))?;
+        index += 1;
+    }
+    for (id, value) in new_entries.iter().filter(|(id, _)| !old_entries.contains_key(*id)) {
+        tree.put(&revision_key(revision, index), &creation(&bootstrap_key(id), value, revision))?;
+        index += 1;
+    }
+    // An empty change ensures that the new revision exists.
+    Ok(tree.put(&revision_key(revision, index), b"")?)
 }
 
 /// Writes a database without keys, from which a new etcd counts its revisions upwards.

@@ -59,15 +59,15 @@ pub enum ClaimResult {
 #[derive(Default)]
 pub struct HeaderCache(BTreeMap<(String, u64), Option<BackupHeader>>);
 
-/// A listed backup with its header, `about`, which is `None` if it is damaged or reading it has ended in a `failure`.
 struct DescribedBackup {
     stored: StoredBackup,
-    about: Option<BackupHeader>,
-    failure: Option<String>,
+    /// `None` if the backup is damaged, or could not be read.
+    header: Option<BackupHeader>,
+    read_error: Option<String>,
 }
 
 fn list_intact(all: &[DescribedBackup]) -> Vec<BackupInfo> {
-    all.iter().filter_map(|backup| backup.about.as_ref()).map(BackupHeader::info).collect()
+    all.iter().filter_map(|backup| backup.header.as_ref()).map(BackupHeader::info).collect()
 }
 
 /// Treats a denied read as an empty result, because the credentials may be write-only.
@@ -135,8 +135,8 @@ impl Store {
         format!("{}/{}/{}{BACKUP_EXTENSION}", self.root, stored.cluster, stored.id)
     }
 
-    pub async fn upload(&self, about: &BackupHeader, file: &Path) -> Result<(), StoreError> {
-        let key = format!("{}/{}/{}{BACKUP_EXTENSION}", self.root, folder(&about.cluster_id), about.id);
+    pub async fn upload(&self, header: &BackupHeader, file: &Path) -> Result<(), StoreError> {
+        let key = format!("{}/{}/{}{BACKUP_EXTENSION}", self.root, folder(&header.cluster_id), header.id);
         self.bucket.upload(&key, File::open(file).map_err(failed)?).await
     }
 
@@ -166,7 +166,7 @@ impl Store {
         let start = self.bucket.get(&self.object_key(stored), 0, pack::HEADER_READ_BYTES).await?;
         let start = start.ok_or_else(|| failed(format!("{} is gone", stored.id)))?;
         match pack::parse_header(&start) {
-            Ok(about) => Ok(Some(about).filter(|about| about.id == stored.id)),
+            Ok(header) => Ok(Some(header).filter(|header| header.id == stored.id)),
             Err(PackError::NotABackup | PackError::Damaged(_)) => Ok(None),
             Err(error) => Err(failed(format!("{}: {error}", stored.id))),
         }
@@ -181,13 +181,13 @@ impl Store {
                 Some(known) => Ok(known.clone()),
                 None => self.read_header(&stored).await,
             };
-            if let Ok(about) = &result {
-                cache.0.insert(key, about.clone());
+            if let Ok(header) = &result {
+                cache.0.insert(key, header.clone());
             }
-            let failure = result.as_ref().err().map(ToString::to_string);
-            all.push(DescribedBackup { stored, about: result.ok().flatten(), failure });
+            let read_error = result.as_ref().err().map(ToString::to_string);
+            all.push(DescribedBackup { stored, header: result.ok().flatten(), read_error });
         }
-        rule::inherit_recoveries(all.iter_mut().filter_map(|backup| backup.about.as_mut()));
+        rule::inherit_recoveries(all.iter_mut().filter_map(|backup| backup.header.as_mut()));
         Ok(all)
     }
 
@@ -198,8 +198,7 @@ impl Store {
         named: Option<&str>,
         cache: &mut HeaderCache,
     ) -> Result<StoreContents, StoreError> {
-        // Read the heartbeat first: if it is old, the list that follows is sure to have the last server's final
-        // backup.
+        // Read the heartbeat first: if it is old, the list that follows is sure to have the last server's final backup.
         let heartbeat = match self.read_heartbeat().await {
             Err(StoreError::Denied(cause)) if !self.list().await?.is_empty() => return Err(failed(cause)),
             result => result?,
@@ -209,23 +208,23 @@ impl Store {
         // A backup from Muster 0.4.0 lacks the number of the cluster's latest quorum recovery. For the last backup,
         // take that number from the heartbeat's content, the `roster`.
         if let Some(roster) = heartbeat.as_ref().and_then(|heartbeat| heartbeat.roster.as_ref()) {
-            let mut described = all.iter_mut().rev().filter_map(|backup| backup.about.as_mut());
-            if let Some(last) = described.find(|about| about.cluster_id == roster.cluster) {
+            let mut described = all.iter_mut().rev().filter_map(|backup| backup.header.as_mut());
+            if let Some(last) = described.find(|header| header.cluster_id == roster.cluster) {
                 last.recovery = last.recovery.or(Some(roster.recovery));
             }
         }
 
         let mut contents = StoreContents::new(list_intact(&all), heartbeat, named);
-        for backup in all.into_iter().filter(|backup| backup.about.is_none()) {
+        for backup in all.into_iter().filter(|backup| backup.header.is_none()) {
             // Fail rather than restore an older backup only because the newest could not be read.
             let may_be_newest = named.is_none() && contents.may_be_newest(&backup.stored.id);
-            if may_be_newest && let Some(cause) = backup.failure {
+            if may_be_newest && let Some(cause) = backup.read_error {
                 return Err(failed(format!("backup {} cannot be read: {cause}", backup.stored.id)));
             }
             contents.unreadable.insert(backup.stored.id);
         }
-        let latest_era = u64::MAX;
-        if let Some(folder) = contents.find_marker_folder(latest_era, None) {
+        // Read the marker of the latest cluster, whatever its era.
+        if let Some(folder) = contents.find_marker_folder(/* era: */ u64::MAX, /* chosen: */ None) {
             contents.restorer = self.read_restorer(&folder).await.map_err(failed)?;
         }
         Ok(contents)
@@ -250,22 +249,18 @@ impl Store {
         let all = unless_denied(self.describe_all(&mut HeaderCache::default()).await)?;
         let contents = StoreContents::of_lineage(list_intact(&all), heartbeat, Some(ca));
 
-        let lineage: Vec<(&StoredBackup, &BackupHeader)> = all
-            .iter()
-            .filter_map(|backup| {
-                Some((&backup.stored, backup.about.as_ref().filter(|about| about.ca == *ca)?))
-            })
-            .collect();
-        let mut kept = rule::select_by_age(lineage.iter().map(|(_, about)| *about), now_unix);
+        let has_this_ca = |header: &BackupHeader| header.ca == *ca;
+        let headers = all.iter().filter_map(|backup| backup.header.as_ref());
+        let mut kept = rule::select_by_age(headers.filter(|header| has_this_ca(header)), now_unix);
         // Whatever their age, keep the latest backup, and those of rival clusters that clients may have used since.
-        kept.extend(
-            contents.lineage.first().into_iter().chain(contents.list_rivals()).map(|backup| &*backup.id),
-        );
+        let latest = contents.lineage.first();
+        kept.extend(latest.into_iter().chain(contents.list_rivals()).map(|backup| &*backup.id));
 
-        for (backup, _) in lineage
-            .iter()
-            .filter(|(backup, _)| !kept.contains(backup.id.as_str()) && except != Some(&backup.id))
-        {
+        for DescribedBackup { stored: backup, header, .. } in &all {
+            let is_expired = header.as_ref().is_some_and(has_this_ca) && !kept.contains(backup.id.as_str());
+            if !is_expired || except == Some(backup.id.as_str()) {
+                continue;
+            }
             match self.bucket.delete(&self.object_key(backup)).await {
                 Ok(()) => tracing::info!(id = backup.id, "an old backup was deleted from the bucket"),
                 Err(StoreError::Denied(_)) => return Ok(()),
@@ -339,7 +334,8 @@ impl Store {
     }
 
     /// Tries to take the lock for restoring a cluster, by writing `me` into the marker with a conditional write.
-    /// It takes the marker from a holder that it outranks and has `heard` in gossip, or that is gone (`replaces`).
+    /// `Restorer::yields_to` decides whether it may take the marker from another holder. For that, `heard` has the IDs
+    /// of the nodes that this one has heard in gossip, and `replaces` is the ID of a holder that is gone.
     ///
     /// # Errors
     /// If the store fails. It is then unknown whether this machine has the lock, and a second call finds out.
@@ -352,37 +348,39 @@ impl Store {
     ) -> Result<ClaimResult, StoreError> {
         let key = self.marker_key(cluster);
         let text = serde_json::to_vec(me).map_err(failed)?;
-        // Read the marker first, because a store that silently ignores conditions would overwrite another
-        // machine's.
-        let found = self.read_marker(&key).await?;
-        if let Some((other, _)) = found.as_ref().filter(|(other, _)| other.node != me.node)
-            && !other.yields_to(me, heard, replaces)
-        {
-            return Ok(ClaimResult::HeldBy(other.clone()));
+        // Read the marker first, because a store that silently ignores conditions would overwrite another machine's.
+        let Some((holder, version)) = self.read_marker(&key).await? else {
+            return self.create_marker(&key, &text).await;
+        };
+        if holder.node != me.node && !holder.yields_to(me, heard, replaces) {
+            return Ok(ClaimResult::HeldBy(holder));
         }
-        // Create the marker. If one exists, this write must fail, and so tests whether the store enforces conditions.
-        let mut put = self.bucket.put(&key, &text, WriteIf::Absent).await?;
-        // If this machine has created it, repeat the write as that test.
-        if put == PutResult::Done && found.is_none() {
-            put = match self.bucket.put(&key, &text, WriteIf::Absent).await? {
-                PutResult::ConditionFailed => return Ok(ClaimResult::Granted),
-                other => other,
-            };
-        }
-        // A marker exists by now, so any answer but a refusal shows that the store ignores conditions.
-        if put != PutResult::ConditionFailed {
+        // Test the store. The marker exists, so a store that enforces conditions refuses this write.
+        if self.bucket.put(&key, &text, WriteIf::Absent).await? != PutResult::ConditionFailed {
             return Ok(ClaimResult::Unknown);
         }
-        let Some((other, version)) = found else {
-            return Err(failed("another machine wrote its mark at the same moment"));
-        };
-        if other.covers(me) {
+        if holder.covers(me) {
             return Ok(ClaimResult::Granted);
         }
         Ok(match self.bucket.put(&key, &text, WriteIf::Same(&version)).await? {
             PutResult::Done => ClaimResult::Granted,
-            PutResult::ConditionFailed => ClaimResult::HeldBy(other),
+            PutResult::ConditionFailed => ClaimResult::HeldBy(holder),
             PutResult::ConditionUnsupported => ClaimResult::Unknown,
+        })
+    }
+
+    async fn create_marker(&self, key: &str, text: &[u8]) -> Result<ClaimResult, StoreError> {
+        match self.bucket.put(key, text, WriteIf::Absent).await? {
+            PutResult::Done => {}
+            PutResult::ConditionFailed => {
+                return Err(failed("another machine wrote its mark at the same moment"));
+            }
+            PutResult::ConditionUnsupported => return Ok(ClaimResult::Unknown),
+        }
+        // Test the store. The marker exists now, so a store that enforces conditions refuses the same write.
+        Ok(match self.bucket.put(key, text, WriteIf::Absent).await? {
+            PutResult::ConditionFailed => ClaimResult::Granted,
+            PutResult::Done | PutResult::ConditionUnsupported => ClaimResult::Unknown,
         })
     }
 

@@ -20,7 +20,7 @@ use super::render::WantedFile;
 use crate::Paths;
 
 const MAX_BYTES: usize = text::MAX_TEXT_BYTES;
-/// Stands in [`PLACED`] instead of a digest, for a file that was pruned.
+/// Stands in [`PLACED_DIGESTS`] instead of a digest, for a file that was pruned.
 const PRUNED: &str = "pruned";
 
 /// The original content of each file that Muster has placed or pruned; `None` if there was no such file.
@@ -75,6 +75,7 @@ pub fn read_with(paths: &Paths, revision: &Revision, name: &str) -> Option<Strin
     let originals =
         ORIGINALS.read(&paths.state_dir).assume_absent("while this record is damaged, `put` changes no file");
     match originals.unwrap_or_default().remove(name) {
+        // The revision drops the file, so its original comes back, if it had one.
         Some(original) => text::decode(original?.as_bytes()).ok(),
         None => text::read(&path_of(paths, name).ok()?, MAX_BYTES).ok()?,
     }
@@ -112,6 +113,7 @@ pub fn put(paths: &Paths, revision: &Revision) -> anyhow::Result<()> {
         ORIGINALS.write(state, &originals)?;
     }
 
+    // Remove the pruned files.
     for name in pruned {
         let path = path_without_links(paths, &name)?;
         let Some(text) = fs::read_text(&path)? else { continue };
@@ -126,6 +128,7 @@ pub fn put(paths: &Paths, revision: &Revision) -> anyhow::Result<()> {
         PLACED_DIGESTS.write(state, &placed_digests)?;
     }
 
+    // Write the revision's files.
     for (name, text) in files {
         let path = path_without_links(paths, name)?;
         if !originals.contains_key(name) {
@@ -133,17 +136,17 @@ pub fn put(paths: &Paths, revision: &Revision) -> anyhow::Result<()> {
             ORIGINALS.write(state, &originals)?;
         }
 
-        let digest = FileKind::of(name).is_some_and(FileKind::keeps_edits).then(|| digest_of(text));
-        // Keep local edits while the revision's text is the one that was last written.
-        let was_written_before = digest.is_some() && placed_digests.get(name) == digest.as_ref();
+        // Some kinds of file keep local edits while the revision's text is the one that was last written.
+        let keeps_edits = FileKind::of(name).is_some_and(FileKind::keeps_edits);
+        let was_written_before = keeps_edits && placed_digests.get(name) == Some(&digest_of(text));
         if was_written_before && !fs::known_there(&path).is_absent() {
             continue;
         }
 
         fs::create_directory(fs::directory_of(&path), 0o700)?;
         write(path, text)?;
-        if let Some(digest) = digest {
-            placed_digests.insert(name.clone(), digest);
+        if keeps_edits {
+            placed_digests.insert(name.clone(), digest_of(text));
             PLACED_DIGESTS.write(state, &placed_digests)?;
         }
     }

@@ -35,7 +35,10 @@ pub fn blocks_founding(
         return None;
     }
     match find_conflicts(settings, paths, is_our_host) {
-        Ok(conflicts) => describe(conflicts, paths),
+        Ok(conflicts) if conflicts.is_empty() => None,
+        Ok(conflicts) => {
+            Some(Why::new(Rule::K3sConfigUnsettled, describe(&conflicts), advise(&conflicts, paths)))
+        }
         Err(cause) => {
             let next = "correct that file, or remove it. Until then no cluster is created, because the file \
                 may set its networks";
@@ -49,6 +52,13 @@ struct Conflict {
     file: PathBuf,
     keys: Vec<String>,
     fix: Fix,
+}
+
+impl Conflict {
+    fn new(file: &Path, ConflictingKey { key, line }: ConflictingKey) -> Self {
+        let fix = line.map_or_else(Fix::RemoveUnsupported, Fix::AddSetting);
+        Self { file: file.to_owned(), keys: vec![key], fix }
+    }
 }
 
 enum Fix {
@@ -68,19 +78,10 @@ fn find_conflicts(
     is_our_host: &dyn Fn(&str) -> bool,
 ) -> Result<Vec<Conflict>, String> {
     let conflicts_in_file = |file: &Path, keys: &BTreeMap<String, Value>, is_relevant: fn(&str) -> bool| {
-        let mut conflicts = Vec::new();
-        for found in
-            list_conflicting_keys(keys, settings).into_iter().chain(find_foreign_server(keys, is_our_host))
-        {
-            if is_relevant(&found.key) {
-                let fix = match found.line {
-                    Ok(line) => Fix::AddSetting(line),
-                    Err(reason) => Fix::RemoveUnsupported(reason),
-                };
-                conflicts.push(Conflict { file: file.to_owned(), keys: vec![found.key], fix });
-            }
-        }
-        conflicts
+        let mut found = list_conflicting_keys(keys, settings);
+        found.extend(find_foreign_server(keys, is_our_host));
+        found.retain(|conflicting| is_relevant(&conflicting.key));
+        Vec::from_iter(found.into_iter().map(|conflicting| Conflict::new(file, conflicting)))
     };
     // In `config.yaml` and the environment, a server to join is a conflict. So is a datastore, unless Muster's
     // settings have one, which overrides it.
@@ -89,9 +90,8 @@ fn find_conflicts(
 
     let mut conflicts = Vec::new();
     let mut config_yaml_keys = BTreeMap::new();
-    if let Some((path, text)) =
-        find_operators_file(paths).into_result().map_err(|unread| unread.to_string())?
-    {
+    let operators_file = find_operators_file(paths).into_result().map_err(|unread| unread.to_string())?;
+    if let Some((path, text)) = operators_file {
         config_yaml_keys =
             read_mapping(&text).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
         conflicts.extend(conflicts_in_file(&path, &config_yaml_keys, is_conflict));
@@ -118,7 +118,7 @@ fn find_conflicts(
         && !is_musters_service(&text)
     {
         let flags = parse_unit_flags(&text);
-        conflicts.extend(conflicts_in_file(&unit, &flags, |_| true));
+        conflicts.extend(conflicts_in_file(&unit, &flags, /* is_relevant: */ |_| true));
 
         let is_configured = |key: &&String| {
             let in_settings = settings.server_config.keys().any(|setting| plain_key(setting) == key.as_str());
@@ -147,20 +147,23 @@ fn list_refused_in_drop_in(file: &Path, text: &str) -> [Conflict; 2] {
     ]
 }
 
-fn describe(conflicts: Vec<Conflict>, paths: &Paths) -> Option<Why> {
-    if conflicts.is_empty() {
-        return None;
+/// Says which file sets which keys.
+fn describe(conflicts: &[Conflict]) -> String {
+    let mut by_file: BTreeMap<&Path, BTreeSet<&str>> = BTreeMap::new();
+    for Conflict { file, keys, .. } in conflicts {
+        by_file.entry(file.as_path()).or_default().extend(keys.iter().map(String::as_str));
     }
+    let sets = by_file
+        .into_iter()
+        .map(|(file, keys)| format!("{} sets {}", file.display(), Vec::from_iter(keys).join(", ")));
+    format!("{}, which Muster cannot take from there", Vec::from_iter(sets).join("; "))
+}
 
-    let mut by_file: BTreeMap<PathBuf, BTreeSet<String>> = BTreeMap::new();
+/// Says how to fix the conflicts.
+fn advise(conflicts: &[Conflict], paths: &Paths) -> String {
     let mut fixes = Vec::new();
     let mut lines = Vec::new();
-    let mut are_permanent = false;
     for Conflict { file, keys, fix } in conflicts {
-        if matches!(fix, Fix::RemoveUnsupported(_) | Fix::AddSetting(_)) {
-            are_permanent |= keys.iter().any(|key| is_permanent(key));
-        }
-
         let names = keys.join(", ");
         let place = file.display();
         match fix {
@@ -169,9 +172,8 @@ fn describe(conflicts: Vec<Conflict>, paths: &Paths) -> Option<Why> {
                 fixes.push(format!("move {names} from {place} into {}: {reason}", paths.config().display()));
             }
             Fix::RemoveManaged => fixes.push(format!("remove {names} from {place}: Muster sets that")),
-            Fix::AddSetting(line) => lines.push(line),
+            Fix::AddSetting(line) => lines.push(line.as_str()),
         }
-        by_file.entry(file).or_default().extend(keys);
     }
 
     if !lines.is_empty() {
@@ -184,13 +186,13 @@ fn describe(conflicts: Vec<Conflict>, paths: &Paths) -> Option<Why> {
         fixes.push("put the database's password into the file that it names, with mode 0600".to_owned());
     }
 
-    let sets = by_file.iter().map(|(path, keys)| {
-        format!("{} sets {}", path.display(), Vec::from_iter(keys.iter().cloned()).join(", "))
+    let has_permanent_key = conflicts.iter().any(|Conflict { keys, fix, .. }| {
+        matches!(fix, Fix::RemoveUnsupported(_) | Fix::AddSetting(_))
+            && keys.iter().any(|key| is_permanent(key))
     });
-    let detail = format!("{}, which Muster cannot take from there", Vec::from_iter(sets).join("; "));
-    let reason = if are_permanent { ", because this cannot be changed in an existing cluster" } else { "" };
-    let next = format!("{}. Until then no cluster is created{reason}", fixes.join("; "));
-    Some(Why::new(Rule::K3sConfigUnsettled, detail, next))
+    let reason =
+        if has_permanent_key { ", because this cannot be changed in an existing cluster" } else { "" };
+    format!("{}. Until then no cluster is created{reason}", fixes.join("; "))
 }
 
 /// Keys that the gate refuses in a drop-in, and that Muster obeys in `config.yaml`.
@@ -225,12 +227,13 @@ pub fn parse_unit_flags(unit: &str) -> BTreeMap<String, Value> {
     let mut found: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     let mut awaiting_value = None;
     for word in words {
-        if let Some(flag) = word.strip_prefix("--") {
-            let (key, value) = flag.split_once('=').map_or((flag, None), |(key, value)| (key, Some(value)));
-            let values = found.entry(key.to_owned()).or_default();
-            values.extend(value.map(Value::from));
-            awaiting_value = value.is_none().then(|| key.to_owned());
-        } else if let Some(values) = awaiting_value.take().and_then(|key| found.get_mut(&key)) {
+        if let Some((key, value)) = word.strip_prefix("--").and_then(|flag| flag.split_once('=')) {
+            found.entry(key.to_owned()).or_default().push(Value::from(value));
+            awaiting_value = None;
+        } else if let Some(key) = word.strip_prefix("--") {
+            found.entry(key.to_owned()).or_default();
+            awaiting_value = Some(key);
+        } else if let Some(values) = awaiting_value.take().and_then(|key| found.get_mut(key)) {
             values.push(Value::from(word));
         }
     }

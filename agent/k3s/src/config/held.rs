@@ -123,8 +123,7 @@ pub fn hold(running: &FlagValues, settings: &mut K3sSettings, role: K3sRole, pat
     hold_changes(running, settings, role, paths).into_iter().map(|held| held.why).collect()
 }
 
-/// The warning about a changed flag. `drop_in` is set if a drop-in makes the change, which Muster cannot hold
-/// back.
+/// The warning about a changed flag. `drop_in` is set if a drop-in makes the change, which Muster cannot hold back.
 fn describe_held(
     procedure: &Procedure,
     running: &[String],
@@ -177,10 +176,12 @@ pub fn hold_changes(
             continue;
         }
         let wanted = effective_value(keys, &drop_ins, &procedure);
-        let Some(current) = running.get(procedure.name()).filter(|current| **current != wanted) else {
+        let Some(current) = running.get(procedure.name()) else { continue };
+        if *current == wanted {
             continue;
-        };
+        }
         set(keys, &procedure, current);
+        // If k3s would still get another value than the running one, the last drop-in with this flag sets it.
         let drop_in_overrides = effective_value(keys, &drop_ins, &procedure) != *current;
         let last_drop_in = drop_ins.iter().rfind(|file| file.keys.contains_key(procedure.flag));
         let drop_in = if drop_in_overrides { last_drop_in } else { None };

@@ -95,6 +95,7 @@ impl LastGood {
     }
 
     /// The configuration to write. While a file that it depends on cannot be read, k3s keeps its settings.
+    /// Otherwise this call begins, continues or calls off a rollback.
     ///
     /// # Errors
     /// When the operator's file cannot be read, and Muster has written no settings for this role.
@@ -109,6 +110,7 @@ impl LastGood {
     }
 
     /// Returns `wanted`, but with the last good flags if exactly the wanted flags have failed on this machine.
+    /// Deletes the record of a failure that causes no rollback any more.
     fn roll_back_if_failed(&mut self, wanted: &K3sSpec) -> K3sSpec {
         let flags = Flags::of(wanted);
         let mut spec = wanted.clone();
@@ -116,14 +118,12 @@ impl LastGood {
             .read(&self.paths.state_dir)
             .assume_absent("`choose` has checked that it is readable");
         let has_saved_failure = failed.is_some();
-        let good = self.good();
-        if let Some(good) =
-            self.written.choose_fallback(&flags, good, failed.map(|failure| (failure.flags, failure.cause)))
-        {
+        let good = self.read_good_flags();
+        let last_failure = failed.map(|failure| (failure.flags, failure.cause));
+        if let Some(good) = self.written.update_rollback(&flags, good, last_failure) {
             spec.keys.retain(|key, _| !can_roll_back(key));
             spec.keys.extend(good.keys);
         } else if has_saved_failure {
-            // The recorded failure causes no rollback any more, so it is out of date.
             self.forget_failure();
         }
         spec
@@ -138,7 +138,7 @@ impl LastGood {
         }
     }
 
-    fn good(&self) -> Option<Flags> {
+    fn read_good_flags(&self) -> Option<Flags> {
         GOOD_FLAGS_FILE
             .read(&self.paths.state_dir)
             .assume_absent("k3s keeps its settings while the file is damaged")
@@ -154,14 +154,15 @@ impl LastGood {
     }
 
     pub fn find_untested_settings(&self) -> Option<UntestedSettings> {
-        self.written.find_untested(self.good().as_ref(), || self.runs_written_flags())
+        self.written.find_untested(self.read_good_flags().as_ref(), || self.runs_written_flags())
     }
 
-    /// Reads the facts about k3s's settings. The fields about their trial stay empty, because the core keeps those.
+    /// Notes the end of a rollback once k3s runs with the good flags again, and returns the facts about k3s's settings.
+    /// The fields about their trial stay empty, because the core keeps those.
     pub fn read(&mut self) -> SettingsSeen {
         // `written` is moved out for the call, because the closures borrow `self`.
         let mut written = std::mem::take(&mut self.written);
-        let seen = written.read(|| self.good(), || self.runs_written_flags());
+        let seen = written.read(|| self.read_good_flags(), || self.runs_written_flags());
         self.written = written;
         // A damaged state file matters only if a restart would change k3s's settings.
         let damaged_state = || {

@@ -52,9 +52,11 @@ pub fn is_on(paths: &Paths) -> Known<bool> {
 /// Whether this machine has the reserve once the setting is removed.
 pub fn is_on_without_setting(paths: &Paths) -> Result<bool, fs::FsError> {
     let Some(text) = fs::read_text(&path(paths))? else { return Ok(false) };
-    // If no earlier choice is recorded, the setting's last value stays.
-    let mentions_off = text.contains(WAS_OFF) || text.contains(SET_OFF);
-    Ok(text.contains(WAS_ON) || !mentions_off)
+    if text.contains(WAS_ON) || text.contains(WAS_OFF) {
+        return Ok(text.contains(WAS_ON));
+    }
+    // No earlier choice is recorded, so the present one stays.
+    Ok(!text.contains(SET_OFF))
 }
 
 fn is_chosen_by_setting(text: &str) -> bool {
@@ -72,8 +74,8 @@ pub fn write_drop_in(paths: &Paths, role: K3sRole, choice: Choice) -> anyhow::Re
     let choice_comments = match choice {
         Choice::Inherited(false) => return Ok(fs::remove(&path(paths))?),
         Choice::Inherited(true) => String::new(),
-        Choice::FromSetting(true) => format!("{SET_ON}{}", note_earlier_choice(paths)?),
-        Choice::FromSetting(false) => format!("{SET_OFF}{}", note_earlier_choice(paths)?),
+        Choice::FromSetting(true) => format!("{SET_ON}{}", describe_earlier_choice(paths)?),
+        Choice::FromSetting(false) => format!("{SET_OFF}{}", describe_earlier_choice(paths)?),
     };
     let fields = if choice == Choice::FromSetting(false) { Ok(String::new()) } else { render(paths, role) };
 
@@ -84,9 +86,8 @@ pub fn write_drop_in(paths: &Paths, role: K3sRole, choice: Choice) -> anyhow::Re
     Ok(kubelet::put(paths, MEMORY_FILE, &format!("{choice_comments}{}", fields?))?)
 }
 
-/// The comment line that records the choice before the setting. Empty if the machine never ran without the
-/// setting.
-fn note_earlier_choice(paths: &Paths) -> anyhow::Result<&'static str> {
+/// The comment line that records the choice before the setting. Empty if the machine never ran without the setting.
+fn describe_earlier_choice(paths: &Paths) -> anyhow::Result<&'static str> {
     let has_run = fs::known_there(&paths.data_dir.join("agent/client-kubelet.crt")).into_result()?.is_some();
 
     // Without the setting, a drop-in exists only if the reserve is on.
@@ -104,7 +105,8 @@ fn render(paths: &Paths, role: K3sRole) -> anyhow::Result<String> {
         return Ok(String::new());
     }
 
-    Ok(match (find_free_field(&operator_config), choose_reserve_mib(role, read_memory_mib(paths)?)) {
+    let memory_mib = read_memory_mib(paths)?;
+    Ok(match (find_free_field(&operator_config), choose_reserve_mib(role, memory_mib)) {
         (Some(field), Some(reserved)) => format!("{field}:\n  memory: {reserved}Mi\n"),
         _ => String::new(),
     })

@@ -58,55 +58,68 @@ fn list_overrides(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
         certificate_names.into_iter().filter(|name| !node_identity.contains(name)).collect();
     let files = drop_ins(paths);
     let mut warnings = Vec::new();
-    for (key, wanted) in
-        [("tls-san", certificate_names), ("disable", settings.disable.iter().cloned().collect())]
-    {
-        // In a drop-in, `key` replaces the list of all earlier files, whereas `key+` appends to it.
-        let replaces_list = |file: &OperatorsFile| file.keys.contains_key(key) && !file.appends(key);
-        let Some(last) = files.iter().rposition(replaces_list) else { continue };
-        let effective_items: Vec<String> =
-            files[last..].iter().filter_map(|file| file.keys.get(key)).flat_map(texts).collect();
-        let lost_items: Vec<String> =
-            wanted.into_iter().filter(|item| !effective_items.contains(item)).collect();
-        if !lost_items.is_empty() {
-            let file = files[last].path.display();
-            warnings.push(Why::new(
-                Rule::K3sFileOverrides,
-                format!("{file} replaces the list {key}, so k3s ignores {}", lost_items.join(", ")),
-                format!("write {key}+ there, which adds to the list"),
-            ));
-        }
-    }
+    warnings.extend(describe_replaced_list("tls-san", certificate_names, &files));
+    warnings.extend(describe_replaced_list("disable", settings.disable.iter().cloned().collect(), &files));
+
     // Warn of cluster-wide flags only until Muster has set k3s up, which gives `config.yaml` the node's identity.
     // From then on, other checks compare the drop-ins with the values that k3s runs with.
     let is_set_up = !node_identity.is_empty();
+    if is_set_up {
+        return warnings;
+    }
     for (flag, wanted) in settings.shared_flags() {
         let Some(file) = files.iter().rfind(|file| file.keys.contains_key(flag)) else { continue };
-        if !is_set_up
-            && list_conflicting_keys(&file.keys, settings).iter().any(|conflict| conflict.key == flag)
-        {
+        if list_conflicting_keys(&file.keys, settings).iter().any(|conflict| conflict.key == flag) {
             let file_value = brief(&texts(&file.keys[flag]).join(","));
             let file = file.path.display();
-            warnings.push(Why::new(
-                Rule::K3sFileOverrides,
-                format!("{file} sets {flag} to {file_value:?}, so k3s ignores k3s.{flag} = {wanted:?}"),
-                "remove the one that you do not mean",
-            ));
+            let detail =
+                format!("{file} sets {flag} to {file_value:?}, so k3s ignores k3s.{flag} = {wanted:?}");
+            warnings.push(Why::new(Rule::K3sFileOverrides, detail, "remove the one that you do not mean"));
         }
     }
     warnings
 }
 
-/// The warning about a cluster-wide key in the operator's file. `values` is (the file's value, Muster's value), if
-/// Muster has such a setting.
-fn describe_shared_key(file: &Path, key: &str, values: Option<(String, String)>, is_set_up: bool) -> Why {
-    let effect = match values {
-        Some((file_value, wanted)) => {
-            format!(" to {file_value:?}, and k3s gets {wanted:?} from Muster's settings")
-        }
-        None => ", which this cluster does not have".to_owned(),
+/// The warning about a drop-in that costs the list `key` some of its `wanted` items. In a drop-in, `key` replaces the
+/// list of all earlier files, whereas `key+` appends to it.
+fn describe_replaced_list(key: &str, wanted: BTreeSet<String>, files: &[OperatorsFile]) -> Option<Why> {
+    let last = files.iter().rposition(|file| file.keys.contains_key(key) && !file.appends(key))?;
+    let effective: Vec<String> =
+        files[last..].iter().filter_map(|file| file.keys.get(key)).flat_map(texts).collect();
+    let lost: Vec<String> = wanted.into_iter().filter(|item| !effective.contains(item)).collect();
+    if lost.is_empty() {
+        return None;
+    }
+    let file = files[last].path.display();
+    let detail = format!("{file} replaces the list {key}, so k3s ignores {}", lost.join(", "));
+    Some(Why::new(Rule::K3sFileOverrides, detail, format!("write {key}+ there, which adds to the list")))
+}
+
+/// The warning about a cluster-wide key whose `value` in the operator's file conflicts with Muster's settings.
+fn describe_shared_key(
+    file: &Path,
+    key: &str,
+    value: &Value,
+    settings: &K3sSettings,
+    is_set_up: bool,
+) -> Option<Why> {
+    let shared = settings.shared_flags().into_iter().find(|(flag, _)| *flag == key);
+    let wanted = match key {
+        "disable" => Some(settings.disable.join(",")),
+        "data-dir" | "d" => Some(settings.data_dir.display().to_string()),
+        _ => shared.map(|(_, value)| value.to_owned()),
     };
-    let detail = format!("{} sets {key}{effect}", file.display());
+    let file = file.display();
+    let detail = match wanted {
+        Some(wanted) => {
+            let value = brief(&texts(value).join(","));
+            format!("{file} sets {key} to {value:?}, and k3s gets {wanted:?} from Muster's settings")
+        }
+        // A key without a Muster value may be a database address with a password, so its value is not shown.
+        None if is_set_up => format!("{file} sets {key}, which this cluster does not have"),
+        // Before k3s is set up, such a key needs no warning, because it blocks the creation of the cluster.
+        None => return None,
+    };
     let next = if !is_set_up {
         "Muster's settings win. Remove the one that you do not mean".to_owned()
     } else if is_permanent(key) {
@@ -118,7 +131,7 @@ fn describe_shared_key(file: &Path, key: &str, values: Option<(String, String)>,
              VALUE"
         )
     };
-    Why::new(Rule::K3sConfigIgnored, detail, next)
+    Some(Why::new(Rule::K3sConfigIgnored, detail, next))
 }
 
 /// Warnings about the keys of the operator's `config.yaml` that Muster sets itself.
@@ -146,19 +159,7 @@ fn list_ignored_keys(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
     let (cluster_wide_keys, keys): (BTreeMap<_, _>, BTreeMap<_, _>) =
         keys.into_iter().partition(|(key, _)| is_cluster_wide_flag(key));
     for key in list_conflicting_keys(&cluster_wide_keys, settings).into_iter().map(|conflict| conflict.key) {
-        let file_value = brief(&texts(&cluster_wide_keys[&key]).join(","));
-        let shared = settings.shared_flags().into_iter().find(|(flag, _)| *flag == key);
-        let wanted = match &*key {
-            "disable" => Some(settings.disable.join(",")),
-            "data-dir" | "d" => Some(settings.data_dir.display().to_string()),
-            _ => shared.map(|(_, value)| value.to_owned()),
-        };
-        // A key without a Muster value may be a database address with a password, so its value is not shown.
-        // Before k3s is set up it needs no warning, because it blocks the creation of the cluster instead.
-        let values = wanted.map(|wanted| (file_value, wanted));
-        if values.is_some() || is_set_up {
-            warnings.push(describe_shared_key(&path, &key, values, is_set_up));
-        }
+        warnings.extend(describe_shared_key(&path, &key, &cluster_wide_keys[&key], settings, is_set_up));
     }
     if cluster_wide_keys.contains_key("no-deploy") {
         let detail = format!("{} sets no-deploy: k3s has dropped it, so use k3s.disable", path.display());
@@ -190,8 +191,8 @@ pub fn read_operators_file(paths: &Paths) -> Option<OperatorsFile> {
 
 /// The operator's configuration, for the node's name and address.
 pub fn parse_operators_config(paths: &Paths) -> Option<ConfigFile> {
-    let file = find_operators_file(paths);
-    crate::parse_config(&file.yes()?.1).ok()
+    let Known::Yes((_, text)) = find_operators_file(paths) else { return None };
+    crate::parse_config(&text).ok()
 }
 
 /// The operator's newest file: `config.yaml` until Muster writes its own, then the kept copy.

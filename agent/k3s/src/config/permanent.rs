@@ -77,8 +77,7 @@ impl Permanent {
         self.cas.last().unwrap_or(&self.certificate)
     }
 
-    /// Accepts a CA that a known one has signed, as `k3s certificate rotate-ca` requires. Returns whether it
-    /// is new.
+    /// Accepts a CA that a known one has signed, as `k3s certificate rotate-ca` requires. Returns whether it is new.
     pub fn learn_rotated_ca(&mut self, bundle: &CaBundle) -> bool {
         let is_new =
             !self.has_ca(bundle.hash()) && bundle.signer_hashes().iter().any(|signer| self.has_ca(signer));
@@ -140,23 +139,22 @@ impl Permanent {
     /// Reports a drop-in that contradicts the cluster. k3s would read it at its next start.
     pub fn find_contradiction(&self, paths: &Paths) -> Option<StartHazard> {
         let keys = self.keys.as_ref()?;
-        let (path, key) = read_drop_in_keys(paths).into_iter().find_map(|(path, in_file)| {
-            let (key, _) = in_file.iter().find(|(key, value)| keys.get(*key) != Some(*value))?;
-            Some((path, key.clone()))
-        })?;
-        Some(StartHazard::FileContradicts { path, key })
+        read_drop_in_keys(paths).into_iter().find_map(|(path, in_file)| {
+            let (key, _) = in_file.into_iter().find(|(key, value)| keys.get(key) != Some(value))?;
+            Some(StartHazard::FileContradicts { path, key })
+        })
     }
 }
 
-/// The permanent values in k3s's files; later files win. `None` if `config.yaml` is unreadable or not
-/// Muster's.
+/// The permanent values in k3s's files; later files win. `None` if `config.yaml` is unreadable or not Muster's.
 fn read_effective_keys(paths: &Paths) -> Option<BTreeMap<String, String>> {
     let all = musters_keys(paths)?;
-    // Record only that there is an external database, and not its address.
-    let external_database =
-        all.contains_key(DATABASE_FLAG).then(|| (DATABASE_FLAG.to_owned(), String::new()));
+    let has_external_database = all.contains_key(DATABASE_FLAG);
     let mut keys = permanent_keys(all);
-    keys.extend(external_database);
+    if has_external_database {
+        // Record only that there is one, and not its address.
+        keys.insert(DATABASE_FLAG.to_owned(), String::new());
+    }
     for (_, in_file) in read_drop_in_keys(paths) {
         keys.extend(in_file);
     }

@@ -17,8 +17,7 @@ use super::spec::K3sSpec;
 use crate::Paths;
 use crate::secrets::key_file;
 
-/// A file as it should be on disk. Its content is never printed: configuration may hold an operator's
-/// secrets.
+/// A file as it should be on disk. Its content is never printed: configuration may hold an operator's secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WantedFile {
     pub path: PathBuf,
@@ -140,9 +139,8 @@ fn quoted(text: &str) -> String {
     format!("\"{}\"", text.chars().map(escaped).collect::<String>())
 }
 
-/// Variables of k3s that would contradict Muster's decisions: cluster, token, name, ports and the
-/// kubeconfig's path. They must not be passed in from outside. All others, such as proxies, are left to the
-/// operator.
+/// Variables of k3s that would contradict Muster's decisions: cluster, token, name, ports and the kubeconfig's path.
+/// They must not be passed in from outside. All others, such as proxies, are left to the operator.
 pub const UNSET_VARIABLES: &str = "K3S_URL K3S_TOKEN K3S_TOKEN_FILE K3S_AGENT_TOKEN K3S_AGENT_TOKEN_FILE K3S_CLUSTER_INIT \
 K3S_CLUSTER_RESET K3S_CLUSTER_RESET_RESTORE_PATH K3S_CONFIG_FILE K3S_DATA_DIR K3S_DATASTORE_ENDPOINT K3S_DATASTORE_CAFILE \
 K3S_DATASTORE_CERTFILE K3S_DATASTORE_KEYFILE K3S_NODE_NAME K3S_KUBECONFIG_OUTPUT K3S_KUBECONFIG_MODE K3S_LB_SERVER_PORT \

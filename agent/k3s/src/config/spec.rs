@@ -89,7 +89,7 @@ impl K3sSpec {
         paths: &Paths,
         passwords: &Passwords,
     ) -> Result<Self, SpecError> {
-        let mut spec = build_server_spec(node, settings, paths, passwords, None)?;
+        let mut spec = build_server_spec(node, settings, paths, passwords, /* ca: */ None)?;
         spec.keys.insert("cluster-init".into(), json!(true));
         Ok(spec)
     }
@@ -106,7 +106,9 @@ impl K3sSpec {
         peer: Option<IpAddr>,
     ) -> Result<Self, SpecError> {
         let mut spec = build_server_spec(node, settings, paths, passwords, Some(ca))?;
-        spec.keys.extend(peer.map(|peer| ("server".into(), json!(server_url(peer)))));
+        if let Some(peer) = peer {
+            spec.keys.insert("server".into(), json!(server_url(peer)));
+        }
         Ok(spec)
     }
 
@@ -155,8 +157,8 @@ impl K3sSpec {
         self.keys.insert("datastore-endpoint".into(), json!(database.endpoint().expose()));
         let (certificate, key) = database.client_certificate.clone().unzip();
         for (name, path) in [("cafile", database.ca_file()), ("certfile", certificate), ("keyfile", key)] {
-            self.keys
-                .extend(path.map(|path| (format!("datastore-{name}"), json!(path.display().to_string()))));
+            let Some(path) = path else { continue };
+            self.keys.insert(format!("datastore-{name}"), json!(path.display().to_string()));
         }
         self
     }

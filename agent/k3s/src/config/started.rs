@@ -48,23 +48,14 @@ pub struct Started(BTreeMap<String, String>);
 impl Started {
     /// The settings that k3s would start with now. `None` if any of them cannot be read.
     pub fn from_current_files(paths: &Paths) -> Option<Self> {
-        let mut entries = BTreeMap::new();
         let mut config = read_mapping(text_for_k3s(&paths.config()).yes()?).ok()?;
         ignore_startup_taint(&mut config);
-        let identity = ["node-ip", "node-name"].map(|key| config.get(key).and_then(Value::as_str));
-        let node_ids: Vec<&str> = identity.into_iter().flatten().flat_map(|text| text.split(',')).collect();
-        for (key, value) in &config {
-            if !NOT_SETTINGS.contains(&key.as_str()) {
-                // Ignore this machine's own name and addresses, which also appear in `tls-san`.
-                let is_identity = |item: &Value| item.as_str().is_some_and(|text| node_ids.contains(&text));
-                let values: Vec<&Value> = items(value).filter(|item| !is_identity(item)).collect();
-                entries.insert(key.clone(), short_hash(&serde_json::to_vec(&values).ok()?));
-            }
-        }
+        let mut entries = hash_flags(&config)?;
         // If a drop-in sets `secrets-encryption`, Muster copies it to config.yaml. The copy must not count as a change.
         if drop_ins(paths).iter().any(|file| file.keys.contains_key(key_file::FLAG)) {
             entries.remove(key_file::FLAG);
         }
+
         let extra = extra_config_files(paths).into_result().ok()?.unwrap_or_default();
         let drop_ins = extra.into_iter().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
         let registries = paths.config_dir().join("registries.yaml");
@@ -77,25 +68,17 @@ impl Started {
                 settings_text.push_str(&text);
             }
         }
-        // Add the files that the cluster distributes. Machine-local files are left out, because older records lack
-        // them and they would look like a change.
-        let distributed_files =
-            ORIGINALS.read(&paths.state_dir).assume_absent("a damaged state file is reported elsewhere");
-        for name in distributed_files.unwrap_or_default().into_keys() {
-            let is_already_hashed =
-                matches!(FileKind::of(&name), Some(FileKind::Registries | FileKind::DropIn));
-            if !is_already_hashed && is_read_at_start(paths, &name, &settings_text) {
-                let content = fs::read(&path_of(paths, &name).ok()?).ok()?;
-                // A deleted file counts as empty, so that its removal is a change.
-                entries.insert(name, short_hash(&content.unwrap_or_default()));
-            }
+        entries.extend(hash_distributed_files(paths, &settings_text)?);
+        if let Some(text) = super::memory_reserve::read_if_chosen_by_setting(paths).ok()? {
+            entries.insert("host.memory-reserve".to_owned(), short_hash(text.as_bytes()));
         }
-        let reserve = super::memory_reserve::read_if_chosen_by_setting(paths).ok()?;
-        entries.extend(reserve.map(|text| ("host.memory-reserve".to_owned(), short_hash(text.as_bytes()))));
+
         let binary = fs::known_metadata(&paths.binary).assume_absent("this function then returns None")?;
         let binary_identity = format!("{}-{}-{}", binary.ino(), binary.size(), binary.mtime());
         entries.insert(BINARY_ENTRY.to_owned(), binary_identity);
-        entries.extend(key_file::state(paths).yes().map(|state| (KEYS_ENTRY.to_owned(), state.0.clone())));
+        if let Known::Yes(state) = key_file::state(paths) {
+            entries.insert(KEYS_ENTRY.to_owned(), state.0);
+        }
         Some(Self(entries))
     }
 
@@ -182,6 +165,36 @@ impl Started {
     pub fn has_same_binary(&self, now: &Self) -> bool {
         self.0.get(BINARY_ENTRY) == now.0.get(BINARY_ENTRY)
     }
+}
+
+/// A digest of each flag in `config.yaml`, without this machine's own name and addresses, which appear in `tls-san`.
+fn hash_flags(config: &BTreeMap<String, Value>) -> Option<BTreeMap<String, String>> {
+    let identity = ["node-ip", "node-name"].map(|key| config.get(key).and_then(Value::as_str));
+    let node_ids: Vec<&str> = identity.into_iter().flatten().flat_map(|text| text.split(',')).collect();
+    let is_identity = |item: &Value| item.as_str().is_some_and(|text| node_ids.contains(&text));
+
+    let mut entries = BTreeMap::new();
+    for (key, value) in config.iter().filter(|(key, _)| !NOT_SETTINGS.contains(&key.as_str())) {
+        let values: Vec<&Value> = items(value).filter(|item| !is_identity(item)).collect();
+        entries.insert(key.clone(), short_hash(&serde_json::to_vec(&values).ok()?));
+    }
+    Some(entries)
+}
+
+/// A digest of each file that the cluster distributes and k3s reads at its start. Machine-local files are left out,
+/// because older records lack them and they would look like a change.
+fn hash_distributed_files(paths: &Paths, settings_text: &str) -> Option<BTreeMap<String, String>> {
+    let files = ORIGINALS.read(&paths.state_dir).assume_absent("a damaged state file is reported elsewhere");
+    let mut entries = BTreeMap::new();
+    for name in files.unwrap_or_default().into_keys() {
+        let is_already_hashed = matches!(FileKind::of(&name), Some(FileKind::Registries | FileKind::DropIn));
+        if !is_already_hashed && is_read_at_start(paths, &name, settings_text) {
+            let content = fs::read(&path_of(paths, &name).ok()?).ok()?;
+            // A deleted file counts as empty, so that its removal is a change.
+            entries.insert(name, short_hash(&content.unwrap_or_default()));
+        }
+    }
+    Some(entries)
 }
 
 /// Whether k3s must restart to use a file that the cluster distributes. `settings` is the text of k3s's flags and

@@ -23,9 +23,8 @@ pub fn list_k3s_faults(paths: &Paths) -> Vec<Unread> {
     let drop_ins = extra_files.into_iter().flatten().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
     // When Muster first writes `config.yaml`, it keeps the operator's version as a copy, which k3s does not read. So
     // that file counts only while it is still `config.yaml`. Its encoding does not matter, as Muster rewrites it.
-    faults.extend(
-        find_operators_file_fault(paths).filter(|fault| fault.what == paths.config().display().to_string()),
-    );
+    let is_in_config_yaml = |fault: &Unread| fault.what == paths.config().display().to_string();
+    faults.extend(find_operators_file_fault(paths).filter(is_in_config_yaml));
     for (_, path) in drop_ins {
         let dangling = || fs::known_there(&path).and_then(|()| unknown(&path, "it is a link to nothing"));
         faults.extend(check(&path).or_else(dangling).into_result().err());
@@ -55,8 +54,7 @@ fn unknown(path: &Path, cause: impl ToString) -> Known<()> {
     Known::unknown(path.display().to_string(), cause.to_string())
 }
 
-/// Checks that k3s can parse a YAML file. `Yes` if it can, `Unknown` with the cause if not, `Absent` without a
-/// file.
+/// Checks that k3s can parse a YAML file. `Yes` if it can, `Unknown` with the cause if not, `Absent` without a file.
 pub fn check(path: &Path) -> Known<()> {
     let text = try_yes!(text_for_k3s(path));
     let bytes = try_known!(fs::known_bytes(path)).unwrap_or_default();

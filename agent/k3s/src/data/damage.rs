@@ -14,10 +14,9 @@
 //! | k3s itself | its ELF segments | Muster fetches it |
 //! | etcd's database, log and `.snap` files | every page, every record, and that they fit together | the other servers |
 //!
-//! k3s rewrites the other kubeconfigs, `server/token`, `etc` and its own manifests at every start, and Muster
-//! rewrites its configuration, so those need no check. Volumes, snapshots and a user's manifests and images are
-//! never read. An unreadable file counts as neither intact nor damaged, and a binary that an operator replaced is
-//! not damaged.
+//! k3s rewrites the other kubeconfigs, `server/token`, `etc` and its own manifests at every start, and Muster rewrites
+//! its configuration, so those need no check. Volumes, snapshots and a user's manifests and images are never read. An
+//! unreadable file counts as neither intact nor damaged, and a binary that an operator replaced is not damaged.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -97,8 +96,7 @@ pub fn find(paths: &Paths, scope: Scope) -> DamageSeen {
         checks = check_small_files(paths, scope);
         checks.push(check_password(paths));
         checks.extend(check_dir(&data.join(CONTAINERD), |part| [check_containerd(&part)]));
-        let is_truncated = is_damaged_program(&paths.binary);
-        checks.push(is_truncated.map(|yes| yes.then(|| (paths.binary.clone(), "is not a whole program"))));
+        checks.push(check_binary(&paths.binary));
     }
     // Each unpacked release is in a directory named after its SHA-256, which has 64 hex digits.
     checks.extend(check_dir(&data.join("data"), |path| {
@@ -112,9 +110,10 @@ pub fn find(paths: &Paths, scope: Scope) -> DamageSeen {
         seen.is_log_unverified = !checked.as_ref().is_ok_and(|check| check.is_wal_verified);
         checks.insert(0, checked.map(|check| check.damage));
     }
-    for found in checks.into_iter().filter_map(Result::transpose) {
-        match found {
-            Ok((path, fault)) => {
+    for check in checks {
+        match check {
+            Ok(None) => {}
+            Ok(Some((path, fault))) => {
                 let is_etcd = path.starts_with(data.join(ETCD_DATA));
                 seen.files.push(DamagedFile { path, fault, is_etcd });
             }
@@ -137,12 +136,12 @@ fn entries(directory: &Path) -> Result<Vec<PathBuf>, Unread> {
     Ok(names.into_iter().flatten().map(|name| directory.join(name)).collect())
 }
 
-fn check_dir<C: IntoIterator<Item = Checked>>(
-    directory: &Path,
-    check: impl Fn(PathBuf) -> C,
-) -> Vec<Checked> {
-    entries(directory)
-        .map_or_else(|unread| vec![Err(unread)], |all| all.into_iter().flat_map(check).collect())
+/// Runs `check` on each entry of a directory. It may return any number of results, so `None` skips the entry.
+fn check_dir<C: IntoIterator<Item = Checked>>(dir: &Path, check: impl Fn(PathBuf) -> C) -> Vec<Checked> {
+    match entries(dir) {
+        Ok(all) => all.into_iter().flat_map(check).collect(),
+        Err(unread) => vec![Err(unread)],
+    }
 }
 
 fn name(path: &Path) -> &str {
@@ -150,9 +149,9 @@ fn name(path: &Path) -> &str {
 }
 
 fn check_small_file(path: PathBuf, is_whole: IsWhole) -> Checked {
-    Ok(read(&path)?
-        .filter(|content| !is_whole(content))
-        .map(|content| (path, if content.is_empty() { "is empty" } else { "is cut short or overwritten" })))
+    let Some(content) = read(&path)? else { return Ok(None) };
+    let fault = if content.is_empty() { "is empty" } else { "is cut short or overwritten" };
+    Ok(if is_whole(&content) { None } else { Some((path, fault)) })
 }
 
 /// Checks a file if it is one of k3s's keys or certificates. `None` for any other file.
@@ -253,9 +252,8 @@ pub fn copy_password(paths: &Paths, role: K3sRole) -> Result<(), FsError> {
     }
 }
 
-/// Restores the node password of a rejoining machine, so that its Node accepts it. A former server that joins as
-/// an agent gets a new password instead, so that its old Node, which has a server's labels, cannot be reused as it
-/// is.
+/// Restores the node password of a rejoining machine, so that its Node accepts it. A former server that joins as an
+/// agent gets a new password instead, so that its old Node, which has a server's labels, cannot be reused as it is.
 pub fn restore_password(paths: &Paths, role: K3sRole) -> Result<(), FsError> {
     if role == K3sRole::Server {
         fs::remove(&agent_mark(paths))?;
@@ -365,27 +363,30 @@ fn check_etcd(data: &Path, scope: Scope) -> Result<EtcdCheck, Unread> {
         files.iter().any(|path| name(path) == format!("{snapshot_index:016x}.snap.db"));
     // The raft index that the database must have reached, unless a database from the leader waits to replace it.
     let required_index = if has_leaders_database { 0 } else { snapshot_index };
-    let applied_index = query(&database, |opened| {
+    let applied_index_read = query(&database, |opened| {
         Ok(read_value(opened, "meta", "consistent_index")?.try_into().map_or(0, u64::from_be_bytes))
     });
-    let are_headers_sound = applied_index.as_ref().is_ok_and(|index| *index >= Some(required_index))
+    // A failed read is reported further down, so that it does not hide damage to the log.
+    let applied_index: Option<u64> = applied_index_read.clone().unwrap_or_default();
+    let is_database_current = applied_index.is_some_and(|index| index >= required_index);
+    let are_headers_sound = is_database_current
         && broken_snapshot.is_none()
         && wal::read_member_id(&log).map_err(unread(&log))?.is_some();
     if are_headers_sound && !scope.reads_large_files {
         return Ok(EtcdCheck { damage: None, is_wal_verified: true });
     }
-    let required_log_end =
-        if let Ok(Some(index)) = applied_index { index.max(required_index) } else { required_index };
-    let log_end = wal::last_entry(&log).map_err(unread(&log))?.map(|log_end| log_end.index);
+
+    let log_end = wal::last_entry(&log).map_err(unread(&log))?;
+    let log_reaches = |index: u64| log_end.as_ref().is_some_and(|end| end.index >= index);
     // Since 3.6, a follower applies entries before it has saved them. After a power cut the leader sends them again,
     // so a log that is only behind the database counts as damage only if k3s has crashed.
-    let is_behind = log_end < Some(required_log_end);
-    let ends_before_snapshot = log_end < Some(required_index);
-    if ends_before_snapshot || (is_behind && scope.has_crashed) {
+    let is_log_behind = !log_reaches(applied_index.unwrap_or_default());
+    if !log_reaches(required_index) || (is_log_behind && scope.has_crashed) {
         let damage = Some((log, "lacks entries that etcd has applied"));
         return Ok(EtcdCheck { damage, is_wal_verified: false });
     }
-    let applied_index = applied_index?;
+
+    applied_index_read?;
     let damage = if is_broken_database(&database)? {
         Some((database, "fails its check"))
     } else if applied_index.unwrap_or_default() < required_index {
@@ -397,8 +398,7 @@ fn check_etcd(data: &Path, scope: Scope) -> Result<EtcdCheck, Unread> {
     } else {
         None
     };
-    let is_wal_verified = !is_behind && applied_index.is_some_and(|index| index >= required_index);
-    Ok(EtcdCheck { damage, is_wal_verified })
+    Ok(EtcdCheck { damage, is_wal_verified: is_database_current && !is_log_behind })
 }
 
 /// The index of the newest intact `.snap` file, and a newer broken one, which etcd may have renamed to `*.broken`.
@@ -422,20 +422,24 @@ fn check_release(path: PathBuf, scope: Scope) -> Checked {
     let list = path.join("bin/.sha256sums");
     let metadata = |path: &Path| fs::known_metadata(path).into_result();
     let (Some(sums), Some(list_metadata)) = (read(&list)?, metadata(&list)?) else { return Ok(None) };
-    let mut is_damaged = !is_complete_text(&sums);
+    let finding = (path, "has a file with a wrong checksum");
+    if !is_complete_text(&sums) {
+        return Ok(Some(finding));
+    }
     for (wanted, file) in String::from_utf8_lossy(&sums).lines().filter_map(|line| line.split_once(' ')) {
         let program = list.with_file_name(file.trim_start());
-        if !is_damaged
-            && let Some(found) =
-                metadata(&program)?.filter(|found| scope.reads_large_files || found.len() == 0)
-        {
-            // A file that is newer than the list was replaced by an operator: k3s dates the unpacked files to
-            // its build, and disk damage changes no mtime.
-            let is_replaced = found.mtime() > list_metadata.mtime() && !is_damaged_program(&program)?;
-            is_damaged = !is_replaced && checksum(&program).map_err(unread(&program))? != wanted;
+        let Some(found) = metadata(&program)? else { continue };
+        if found.len() > 0 && !scope.reads_large_files {
+            continue;
+        }
+        // A file that is newer than the list was replaced by an operator: k3s dates the unpacked files to its build,
+        // and disk damage changes no mtime.
+        let is_replaced = found.mtime() > list_metadata.mtime() && !is_damaged_program(&program)?;
+        if !is_replaced && checksum(&program).map_err(unread(&program))? != wanted {
+            return Ok(Some(finding));
         }
     }
-    Ok(is_damaged.then_some((path, "has a file with a wrong checksum")))
+    Ok(None)
 }
 
 fn checksum(path: &Path) -> std::io::Result<String> {
@@ -448,6 +452,10 @@ fn checksum(path: &Path) -> std::io::Result<String> {
             count => sum.update(&buffer[..count]),
         }
     }
+}
+
+fn check_binary(path: &Path) -> Checked {
+    Ok(is_damaged_program(path)?.then(|| (path.to_owned(), "is not a whole program")))
 }
 
 /// Whether a program is damaged: neither a script nor ELF, or a 64-bit ELF file that ends before its segments do.
@@ -523,8 +531,26 @@ fn delete_layers(part: &Path, mounts: &Mounts) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Moves the files aside, next to k3s's data directory or else within their own file system. k3s must be
-/// stopped.
+/// Deletes containerd's layers, and returns its directories, which must all move because they depend on each other.
+/// The one with the `damaged` file is last, so that after a crash the next check still finds it.
+fn prepare_containerd_reset(paths: &Paths, damaged: &Path, mounts: &Mounts) -> anyhow::Result<Vec<PathBuf>> {
+    // Empty k3s's list of imported images, or k3s would not import them again.
+    let imported = paths.data_dir.join("agent/images/.cache.json");
+    if fs::known_there(&imported).into_result()?.is_some() {
+        fs::write_atomic(&imported, b"", 0o600)?;
+    }
+    let mut parts = entries(&paths.data_dir.join(CONTAINERD))?;
+    parts.retain(|part| name(part).starts_with("io.containerd."));
+    parts.sort_by_key(|part| damaged.starts_with(part));
+    for part in &parts {
+        if let Err(error) = delete_layers(part, mounts) {
+            tracing::warn!("some image layers are kept with the damaged files: {error:#}");
+        }
+    }
+    Ok(parts)
+}
+
+/// Moves the files aside, next to k3s's data directory or else within their own file system. k3s must be stopped.
 pub fn move_aside(paths: &Paths, files: &[DamagedFile]) -> anyhow::Result<()> {
     let (Some(data), Some(mounts)) = (discard::resolved(&paths.data_dir)?, Mounts::now().into_result()?)
     else {
@@ -543,34 +569,19 @@ pub fn move_aside(paths: &Paths, files: &[DamagedFile]) -> anyhow::Result<()> {
         Ok(())
     };
     for file in files.iter().filter(|file| !file.is_etcd) {
-        if resets_containerd(paths, std::slice::from_ref(file)) {
-            // Empty k3s's list of imported images, or k3s would not import them again.
-            let imported = paths.data_dir.join("agent/images/.cache.json");
-            if fs::known_there(&imported).into_result()?.is_some() {
-                fs::write_atomic(&imported, b"", 0o600)?;
-            }
-            // containerd's directories depend on each other, so all move. The damaged one moves last, so that
-            // after a crash the next check still finds it.
-            let mut parts = entries(&paths.data_dir.join(CONTAINERD))?;
-            parts.retain(|part| name(part).starts_with("io.containerd."));
-            parts.sort_by_key(|part| file.path.starts_with(part));
-            for part in &parts {
-                if let Err(error) = delete_layers(part, &mounts) {
-                    tracing::warn!("some image layers are kept with the damaged files: {error:#}");
-                }
-            }
+        if file.path.starts_with(paths.data_dir.join(CONTAINERD)) {
+            let parts = prepare_containerd_reset(paths, &file.path, &mounts)?;
             parts.iter().try_for_each(|part| move_away(part))?;
         } else if file.path == paths.node_password()
             && let Some(password) = copied_password(paths)?
         {
-            // Overwrite the file rather than move it, because k3s would generate a new password if it were
-            // missing.
+            // Overwrite the file rather than move it, because k3s would generate a new password if it were missing.
             let damaged_copy = aside.join(name(&file.path));
             fs::create_directory(&aside, 0o700)?;
             fs::copy_atomic(&file.path, &damaged_copy, 0o600)?;
             fs::write_atomic(&file.path, &password, 0o600)?;
         } else {
-            // A kubeconfig takes its certificate along (see `KUBECONFIGS`). The damaged file moves last here, too.
+            // A kubeconfig takes its certificate along (see `KUBECONFIGS`). The damaged file moves last.
             let certificate = KUBECONFIGS.iter().find(|(kubeconfig, _)| name(&file.path) == *kubeconfig);
             let certificate = certificate.map(|(_, name)| paths.data_dir.join("server/tls").join(name));
             for path in certificate.iter().chain([&file.path]) {

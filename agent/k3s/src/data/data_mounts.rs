@@ -25,34 +25,40 @@ const IDENTITY_DIRECTORIES: [&str; 3] = ["server/db/etcd", "server/tls", "agent"
 /// The first file system that the data needs and that is not known to be mounted. Checks for a dangling symlink,
 /// then the recorded mount points, then the configured ones. A failed read counts as a missing mount.
 pub fn find_missing_mount(paths: &Paths) -> Option<MissingMount> {
+    search_missing_mount(paths).unwrap_or_else(|unread| {
+        Some(MissingMount { unread: Some(unread), ..unrecorded(paths.data_dir.clone()) })
+    })
+}
+
+fn unrecorded(path: PathBuf) -> MissingMount {
+    MissingMount { path, recorded_in: None, unread: None }
+}
+
+fn search_missing_mount(paths: &Paths) -> Result<Option<MissingMount>, Unread> {
     let recorded = RECORD.read(&paths.state_dir).into_result().map(Option::unwrap_or_default);
-    let record_file = RECORD.path(&paths.state_dir);
-    let unrecorded = |path| MissingMount { path, recorded_in: None, unread: None };
-    let from_record = |path| MissingMount { path, recorded_in: Some(record_file.clone()), unread: None };
-    if let Some(path) =
-        IDENTITY_DIRECTORIES.iter().find_map(|part| discard::find_dangling_link(&paths.data_dir.join(part)))
-    {
-        let is_recorded = recorded.as_ref().is_ok_and(|points| !points.is_empty());
-        return Some(if is_recorded { from_record(path) } else { unrecorded(path) });
+    let from_record =
+        |path| MissingMount { recorded_in: Some(RECORD.path(&paths.state_dir)), ..unrecorded(path) };
+    let find_dangling_link = |part: &str| discard::find_dangling_link(&paths.data_dir.join(part));
+    if let Some(link) = IDENTITY_DIRECTORIES.into_iter().find_map(find_dangling_link) {
+        let is_recorded = recorded.is_ok_and(|points| !points.is_empty());
+        return Ok(Some(if is_recorded { from_record(link) } else { unrecorded(link) }));
     }
+
     let directories = resolve_identity_directories(paths);
-    let first_missing = |points: BTreeSet<PathBuf>| -> Result<Option<PathBuf>, Unread> {
-        let mut needed = points.into_iter().filter(|point| holds_any(point, &directories)).peekable();
-        if needed.peek().is_none() {
+    let first_missing = |mut points: BTreeSet<PathBuf>| -> Result<Option<PathBuf>, Unread> {
+        points.retain(|point| holds_any(point, &directories));
+        if points.is_empty() {
             return Ok(None);
         }
         let mounted = list_mounted(paths)?;
-        Ok(needed.find(|point| !mounted.contains(point)))
+        Ok(points.into_iter().find(|point| !mounted.contains(point)))
     };
-    let search = || -> Result<Option<MissingMount>, Unread> {
-        match first_missing(recorded?)? {
-            Some(point) => Ok(Some(from_record(point))),
-            None => Ok(first_missing(list_configured(paths)?)?.map(unrecorded)),
-        }
-    };
-    search().unwrap_or_else(|unread: Unread| {
-        Some(MissingMount { unread: Some(unread), ..unrecorded(paths.data_dir.clone()) })
-    })
+    let recorded = recorded?;
+    if let Some(point) = first_missing(recorded)? {
+        return Ok(Some(from_record(point)));
+    }
+    let configured = list_configured(paths)?;
+    Ok(first_missing(configured)?.map(unrecorded))
 }
 
 /// Records the file systems that hold the data now. Call it only while k3s runs on that data.
@@ -111,13 +117,12 @@ fn list_configured(paths: &Paths) -> Result<BTreeSet<PathBuf>, Unread> {
     };
     let mut points: Vec<PathBuf> = text(paths.root.join("etc/fstab"))?.lines().filter_map(in_fstab).collect();
     let units = paths.root.join("etc/systemd/system");
-    for name in
-        fs::known_names(&units).into_result()?.into_iter().flatten().filter(|name| name.ends_with(".mount"))
-    {
+    let names = fs::known_names(&units).into_result()?.unwrap_or_default();
+    for name in names.iter().filter(|name| name.ends_with(".mount")) {
         let unit = text(units.join(name))?;
         let settings = unit.lines().filter_map(|line| line.split_once('='));
-        points
-            .extend(settings.filter(|(key, _)| key.trim() == "Where").map(|(_, point)| point.trim().into()));
+        let mount_points = settings.filter(|(key, _)| key.trim() == "Where");
+        points.extend(mount_points.map(|(_, point)| PathBuf::from(point.trim())));
     }
     Ok(points.iter().filter(|point| point.is_absolute()).map(|point| without_links(point)).collect())
 }

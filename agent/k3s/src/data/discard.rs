@@ -254,8 +254,7 @@ pub fn resolved(path: &Path) -> Result<Option<PathBuf>, DiscardError> {
     }
 }
 
-/// The dangling link that makes a path seem absent, if any. The link's disk is missing, so the data may still
-/// exist.
+/// The dangling link that makes a path seem absent, if any. The link's disk is missing, so the data may still exist.
 pub fn find_dangling_link(path: &Path) -> Option<PathBuf> {
     let ancestor = path.ancestors().find(|ancestor| !fs::known_there(ancestor).is_absent())?;
     fs::known_link(ancestor).assume_absent("the caller's own read of the path then fails, too")?;
@@ -266,8 +265,7 @@ pub fn find_dangling_link(path: &Path) -> Option<PathBuf> {
 /// Whether `part` is an entry directly in `server` that an operator put there.
 fn is_operators_entry(part: &Path) -> bool {
     let name = part.strip_prefix("server").ok().and_then(Path::to_str).unwrap_or_default();
-    // k3s writes no YAML or JSON file there, so such a file is the operator's even if it has one of k3s's
-    // prefixes.
+    // k3s writes no YAML or JSON file there, so such a file is the operator's even if it has one of k3s's prefixes.
     let is_yaml_or_json = [".yaml", ".yml", ".json"].iter().any(|ending| name.ends_with(ending));
     let is_of_k3s = !is_yaml_or_json && K3S_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
 
@@ -360,7 +358,8 @@ impl Discarder {
     /// Updates the backoff from an attempt's result, and passes the result on.
     fn update_backoff(&mut self, result: anyhow::Result<usize>, now: Instant) -> anyhow::Result<usize> {
         let last = self.failed.take();
-        if let Some(cause) = result.as_ref().err().map(ToString::to_string) {
+        if let Err(error) = &result {
+            let cause = error.to_string();
             if last.as_ref().is_none_or(|last| last.cause != cause) {
                 tracing::error!(%cause, "data could not be moved aside");
             }

@@ -48,8 +48,7 @@ pub fn build_entry_for(
     let content =
         format!("{},node,node,k3s:agent\n{},server,server,k3s:server\n", csv_field(agent), csv_field(server));
     passwd["Content"] = json!(STANDARD.encode(content));
-    // k3s refuses to start if its file on disk is newer than the entry, so date it a day ahead to cover clock
-    // skew.
+    // k3s refuses to start if its file on disk is newer than the entry, so date it a day ahead to cover clock skew.
     passwd["Timestamp"] = json!(format!("{}Z", clock::utc(clock::wall_seconds() + 86_400)));
     seal(&wanted.server, files.to_string().into_bytes())
 }
@@ -69,9 +68,8 @@ fn decrypt(password: &Secret, value: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     let mut bytes = Zeroizing::new(STANDARD.decode(rest).ok()?);
     let (nonce, sealed) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
     let nonce = Nonce::assume_unique_for_key(*nonce);
-    Some(Zeroizing::new(
-        cipher(password, salt.as_bytes())?.open_in_place(nonce, Aad::empty(), sealed).ok()?.to_vec(),
-    ))
+    let text = cipher(password, salt.as_bytes())?.open_in_place(nonce, Aad::empty(), sealed).ok()?.to_vec();
+    Some(Zeroizing::new(text))
 }
 
 /// Encrypts `text` into an entry's value.

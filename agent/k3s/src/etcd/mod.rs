@@ -80,7 +80,7 @@ impl<'a> EtcdReader<'a> {
         let mut last_error = anyhow!("no address of etcd is known");
         for at in &self.at {
             let url = format!("https://{at}/v3/maintenance/status");
-            let request = self.tls.request(&url, REQUEST_TIMEOUT, 64 * 1024);
+            let request = self.tls.request(&url, REQUEST_TIMEOUT, /* max_body_bytes: */ 64 << 10);
             let answer = self.http.write(WriteMode::Create, &request, b"{}".to_vec()).await;
             match answer.ok().and_then(|answer| parse(&answer.body)) {
                 Some(found) => return Ok(found),
@@ -95,13 +95,8 @@ impl<'a> EtcdReader<'a> {
         let mut decoder = SnapshotDecoder::new(std::io::BufWriter::with_capacity(1 << 20, to));
         let no_throttling = Duration::ZERO;
         let mut write = |bytes: &[u8]| decoder.push(bytes).map(|()| no_throttling);
-        self.send_within(
-            SNAPSHOT_TIMEOUT + copy_time,
-            "v3/maintenance/snapshot",
-            &json!({}),
-            Some(&mut write),
-        )
-        .await?;
+        let timeout = SNAPSHOT_TIMEOUT + copy_time;
+        self.send_within(timeout, "v3/maintenance/snapshot", &json!({}), Some(&mut write)).await?;
         Ok(decoder.finish()?)
     }
 
@@ -123,12 +118,12 @@ impl<'a> EtcdReader<'a> {
             let page = self.range(&range).await?;
             for entry in page["kvs"].as_array().into_iter().flatten() {
                 let field = |name: &str| STANDARD.decode(entry[name].as_str().unwrap_or_default());
-                from = field("key")?;
+                let key = field("key")?;
                 if matches(&field("value")?) {
-                    found.push(String::from_utf8_lossy(&from).into_owned());
+                    found.push(String::from_utf8_lossy(&key).into_owned());
                 }
                 // The next page starts just after this key.
-                from.push(0);
+                from = [key, vec![0]].concat();
             }
             if page["more"] != true {
                 return Ok(found);
@@ -139,7 +134,7 @@ impl<'a> EtcdReader<'a> {
     async fn range(&self, range: &Value) -> anyhow::Result<Value> {
         for at in &self.at {
             let url = format!("https://{at}/v3/kv/range");
-            let request = self.tls.request(&url, REQUEST_TIMEOUT, 64 << 20);
+            let request = self.tls.request(&url, REQUEST_TIMEOUT, /* max_body_bytes: */ 64 << 20);
             let answer = self.http.write(WriteMode::Create, &request, range.to_string().into_bytes()).await;
             let answer = answer.ok().filter(|answer| answer.status == 200);
             if let Some(page) = answer.and_then(|answer| serde_json::from_slice(&answer.body).ok()) {
@@ -176,7 +171,7 @@ impl<'a> EtcdReader<'a> {
 
     /// Sends one request, to the first address that takes a connection.
     async fn send(&self, path: &str, body: &Value) -> anyhow::Result<(SocketAddr, HttpResponse)> {
-        self.send_within(REQUEST_TIMEOUT, path, body, None).await
+        self.send_within(REQUEST_TIMEOUT, path, body, /* sink: */ None).await
     }
 
     /// Like `send`, with a timeout. With a `sink`, the response's body is streamed to it instead of returned.
@@ -191,8 +186,8 @@ impl<'a> EtcdReader<'a> {
         for at in &self.at {
             let url = format!("https://{at}/{path}");
             let body = body.to_string().into_bytes();
-            let request =
-                self.tls.request(&url, timeout, if sink.is_some() { 64 * 1024 } else { 1024 * 1024 });
+            let max_body_bytes = if sink.is_some() { 64 << 10 } else { 1 << 20 };
+            let request = self.tls.request(&url, timeout, max_body_bytes);
             let answer = match &mut sink {
                 Some(sink) => self.http.stream(&request, Some(body), &mut **sink).await,
                 None => self.http.write(WriteMode::Create, &request, body).await,

@@ -25,10 +25,9 @@ impl<W: Write> SnapshotDecoder<W> {
         }
         self.line.extend_from_slice(bytes);
         if self.line.len() > MAX_LINE_BYTES {
-            Err(std::io::Error::other("etcd's answer has no lines"))
-        } else {
-            Ok(())
+            return Err(std::io::Error::other("etcd's answer has no lines"));
         }
+        Ok(())
     }
 
     fn decode_line(&mut self) -> std::io::Result<()> {

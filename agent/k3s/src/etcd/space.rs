@@ -59,7 +59,7 @@ impl EtcdApi<'_> {
     /// Drops all but the current revision, and waits until this member has freed their pages.
     pub async fn compact(&self) -> anyhow::Result<()> {
         let request = json!({ "revision": self.revision().await?.to_string(), "physical": true });
-        match self.send_within(MAINTENANCE_TIMEOUT, "v3/kv/compaction", &request, None).await {
+        match self.send_within(MAINTENANCE_TIMEOUT, "v3/kv/compaction", &request, /* sink: */ None).await {
             // Another server was faster.
             Err(error) if error.to_string().contains("has been compacted") => Ok(()),
             answer => answer.map(drop),
@@ -67,7 +67,8 @@ impl EtcdApi<'_> {
     }
 
     pub async fn defragment(&self) -> anyhow::Result<()> {
-        self.send_within(MAINTENANCE_TIMEOUT, "v3/maintenance/defragment", &json!({}), None).await.map(drop)
+        let path = "v3/maintenance/defragment";
+        self.send_within(MAINTENANCE_TIMEOUT, path, &json!({}), /* sink: */ None).await.map(drop)
     }
 
     pub async fn clear_alarm(&self, member: u64) -> anyhow::Result<()> {

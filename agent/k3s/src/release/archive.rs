@@ -13,8 +13,8 @@ use tokio::sync::watch;
 
 use super::fetch::{checksum_file, sum_of_file, transfer_to_part_file};
 use super::peers::{self, Peers};
-use super::transfer::{AttemptError, Progress, write_error};
-use super::{Arch, Location, Origin, find_listed_checksum, list_origins, plan_download, verified};
+use super::transfer::{AttemptError, Progress, unreadable, write_error};
+use super::{Arch, Download, Location, Origin, find_listed_checksum, list_origins, plan_download, verified};
 use crate::Paths;
 
 const STEM: &str = "k3s-airgap-images";
@@ -35,10 +35,12 @@ pub fn names(data_dir: &Path) -> Known<Vec<String>> {
 
 /// Whether an archive's name contains this release, with or without its build suffix such as `+k3s1`.
 pub fn is_of_release(name: &str, release: &str) -> bool {
-    let is_whole_version =
-        |(_, rest): (&str, &str)| !rest.starts_with(|next: char| next.is_ascii_digit() || next == '+');
-    let version = release.split('+').next().unwrap_or(release);
-    [release, version].iter().any(|wanted| name.split_once(wanted).is_some_and(is_whole_version))
+    let without_suffix = release.split('+').next().unwrap_or(release);
+    [release, without_suffix].iter().any(|wanted| {
+        let Some((_, rest)) = name.split_once(wanted) else { return false };
+        // `v1.37.1` must match neither `v1.37.10` nor another build, such as `v1.37.1+k3s2`.
+        !rest.starts_with(|next: char| next.is_ascii_digit() || next == '+')
+    })
 }
 
 pub(super) fn locate_staged(data_dir: &Path, release: &str, name: &str) -> PathBuf {
@@ -75,28 +77,32 @@ pub async fn stage(
     for origin in list_origins(&settings.sources, peers) {
         let result = match origin {
             Origin::Source(source) => {
-                try_source(source, settings, arch, binary_sum, data_dir).await.map(Some)
+                take_from_source(source, settings, arch, binary_sum, data_dir).await.map(Some)
             }
             Origin::Servers(peers) => take_from_servers(peers, &need, data_dir).await,
         };
-        if let Err(error) = &result {
-            failures.push(error.to_string());
+        match result {
+            Ok(Some(fetched)) => {
+                verified::remember_file(&paths.state_dir, release, &fetched.name, &fetched.sha256);
+                fs::rename(&fetched.part, &locate_staged(data_dir, release, &fetched.name))?;
+                remove_staged_except(data_dir, &[running_release, release.as_str()]);
+                return Ok(());
+            }
+            // No server offers the archive.
+            Ok(None) => {}
+            Err(error) => failures.push(error.to_string()),
         }
-        let Ok(Some(fetched)) = result else { continue };
-
-        verified::remember_file(&paths.state_dir, release, &fetched.name, &fetched.sha256);
-        fs::rename(&fetched.part, &locate_staged(data_dir, release, &fetched.name))?;
-
-        let is_needed = |name: &str| is_of_release(name, running_release) || is_of_release(name, release);
-        let archives = names(data_dir).assume_absent("old archives are then not deleted");
-        for name in
-            archives.iter().flatten().filter(|name| name.starts_with(STAGED_PREFIX) && !is_needed(name))
-        {
-            let _ = fs::remove(&directory(data_dir).join(name));
-        }
-        return Ok(());
     }
     anyhow::bail!(failures.join("; "))
+}
+
+fn remove_staged_except(data_dir: &Path, needed_releases: &[&str]) {
+    for name in names(data_dir).assume_absent("old archives are then not deleted").unwrap_or_default() {
+        let is_needed = needed_releases.iter().any(|release| is_of_release(&name, release));
+        if name.starts_with(STAGED_PREFIX) && !is_needed {
+            let _ = fs::remove(&directory(data_dir).join(name));
+        }
+    }
 }
 
 async fn take_from_servers(
@@ -109,7 +115,7 @@ async fn take_from_servers(
     Ok(offer.map(|offer| Fetched { part, name: offer.name, sha256: offer.sha256 }))
 }
 
-async fn try_source(
+async fn take_from_source(
     source: &BinarySource,
     settings: &K3sSettings,
     arch: Arch,
@@ -118,33 +124,21 @@ async fn try_source(
 ) -> Result<Fetched, AttemptError> {
     let binary =
         plan_download(source, super::is_directory(source), settings, arch).map_err(AttemptError::Source)?;
-    let refuse =
-        |cause: &str| AttemptError::Read { place: binary.checksum_file.to_string(), cause: cause.to_owned() };
-    // A checksum that is known in advance protects the binary from a malicious mirror. Images run as root too, so
-    // the mirror's own checksum file must then not be trusted for the archive.
-    let has_untrusted_sums =
-        matches!(&binary.checksum_file, Location::Url(url) if !is_trusted(url, settings));
-    if binary.known_sum.is_some() && has_untrusted_sums {
-        return Err(refuse("a mirror's checksum file does not verify an archive; set k3s.checksums"));
-    }
-    let sums = checksum_file(&binary).await?;
-    let listed: Vec<&str> = binary.names.iter().map(String::as_str).collect();
-    if find_listed_checksum(&sums, &listed).is_none_or(|sum| sum.as_str() != binary_sum) {
-        return Err(refuse("it is that of another release"));
-    }
-    let mut failure = None;
+    let sums = read_trusted_sums(&binary, settings, binary_sum).await?;
+
+    let mut first_failure = None;
     for name in file_names(arch) {
+        let Some(wanted) = find_listed_checksum(&sums, &[&name]) else { continue };
         // A checksum file with only a bare sum yields the binary's sum for any name.
-        let Some(wanted) = find_listed_checksum(&sums, &[&name]).filter(|sum| sum.as_str() != binary_sum)
-        else {
+        if wanted.as_str() == binary_sum {
             continue;
-        };
+        }
         let from = binary.artefact.beside(&name);
         let part = data_dir.join(format!("agent/.muster-images-{}.part", &wanted.as_str()[..16]));
         if let Err(error) =
             transfer_to_part_file(&from, &part, &watch::Sender::new(Progress::default())).await
         {
-            failure.get_or_insert(error);
+            first_failure.get_or_insert(error);
             continue;
         }
         let found =
@@ -159,7 +153,30 @@ async fn try_source(
         place: binary.checksum_file.to_string(),
         name: format!("{STEM}-{arch}.tar.zst"),
     };
-    Err(failure.unwrap_or_else(unlisted))
+    Err(first_failure.unwrap_or_else(unlisted))
+}
+
+/// Reads the checksum file of the source of `binary`. Fails unless the file is trusted and lists `binary_sum`.
+async fn read_trusted_sums(
+    binary: &Download,
+    settings: &K3sSettings,
+    binary_sum: &str,
+) -> Result<String, AttemptError> {
+    let place = binary.checksum_file.to_string();
+    // A checksum that is known in advance protects the binary from a malicious mirror. Images run as root too, so
+    // the mirror's own checksum file must then not be trusted for the archive.
+    let is_untrusted = matches!(&binary.checksum_file, Location::Url(url) if !is_trusted(url, settings));
+    if binary.known_sum.is_some() && is_untrusted {
+        let cause = "a mirror's checksum file does not verify an archive; set k3s.checksums";
+        return Err(unreadable(&place, cause));
+    }
+
+    let sums = checksum_file(binary).await?;
+    let binary_names: Vec<&str> = binary.names.iter().map(String::as_str).collect();
+    if find_listed_checksum(&sums, &binary_names).is_none_or(|sum| sum.as_str() != binary_sum) {
+        return Err(unreadable(&place, "it is that of another release"));
+    }
+    Ok(sums)
 }
 
 fn is_trusted(checksum_url: &str, settings: &K3sSettings) -> bool {

@@ -35,6 +35,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for a source's checksum file when a verified binary is already in place.
 const CHECKSUM_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CHECKSUM_FILE_BYTES: usize = 1024 * 1024;
+const ELF_HEADER_BYTES: u64 = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Installed {
@@ -153,16 +154,20 @@ pub async fn install_with_peers(
     fs::create_directory(directory, 0o755).map_err(|error| directory_error(directory, error.io()))?;
     let verified_binary = find_verified(wanted, runner).await;
 
-    // With a verified binary in place, the servers are not needed. The sources are still asked for their checksum,
-    // in case they have another build.
-    let peers = if verified_binary.is_none() { peers } else { None };
-    // The servers normally come before the first URL. But if the installed, unverified binary has the wanted
-    // release, they come last: a source may confirm that binary, whereas the servers may run another build.
-    let is_release_installed = peers.is_some() && installed_version(wanted, runner).await.is_some();
-    let mut origins = list_origins(&wanted.settings.sources, if is_release_installed { None } else { peers });
-    if is_release_installed {
-        origins.extend(peers.map(Origin::Servers));
-    }
+    let sources = &wanted.settings.sources;
+    let origins = match peers {
+        // With a verified binary in place, the servers are not needed. The sources are still asked for their
+        // checksum, in case they have another build.
+        _ if verified_binary.is_some() => list_origins(sources, /* peers: */ None),
+        // The installed binary has the wanted release, but is unverified. The servers come last, because a source may
+        // confirm that binary, whereas the servers may run another build.
+        Some(peers) if installed_version(wanted, runner).await.is_some() => {
+            let mut origins = list_origins(sources, /* peers: */ None);
+            origins.push(Origin::Servers(peers));
+            origins
+        }
+        _ => list_origins(sources, peers),
+    };
 
     let mut attempts = Vec::new();
     for origin in origins {
@@ -184,12 +189,8 @@ pub async fn install_with_peers(
             Ok(None) => {}
             Ok(Some(installed)) => {
                 let state_dir = fs::directory_of(wanted.lock);
-                verified::remember_file(
-                    state_dir,
-                    installed.version(),
-                    wanted.arch.asset(),
-                    installed.sha256(),
-                );
+                let name = wanted.arch.asset();
+                verified::remember_file(state_dir, installed.version(), name, installed.sha256());
                 link_tools(wanted.target);
                 return Ok(installed);
             }
@@ -199,6 +200,7 @@ pub async fn install_with_peers(
             }
         }
     }
+    // If every source fails, a binary that was verified earlier is good enough.
     verified_binary
         .ok_or_else(|| InstallError::Sources { version: wanted.settings.version.clone(), attempts })
 }
@@ -247,9 +249,10 @@ async fn take_from_source(
     let candidate = plan_download(source, super::is_directory(source), wanted.settings, wanted.arch)
         .map_err(AttemptError::Source)?;
     let checksum_timeout = if verified_binary.is_some() { CHECKSUM_TIMEOUT } else { Duration::MAX };
-    let answer = tokio::time::timeout(checksum_timeout, wanted_sum(&candidate)).await;
-    let sha256 =
-        answer.map_err(|_| unreadable(&candidate.checksum_file.to_string(), "it does not answer"))??;
+    let Ok(answer) = tokio::time::timeout(checksum_timeout, wanted_sum(&candidate)).await else {
+        return Err(unreadable(&candidate.checksum_file.to_string(), "it does not answer"));
+    };
+    let sha256 = answer?;
     if let Some(installed) = verified_binary.filter(|installed| *installed.sha256() == sha256) {
         return Ok(installed.clone());
     }
@@ -315,8 +318,11 @@ async fn put_in_place(
     runner: &dyn BinaryRunner,
 ) -> Result<Installed, AttemptError> {
     let verified = verify(path, &place, &sha256, wanted, accepts_any_release, runner).await;
-    // Do not resume from bytes that failed verification.
-    let version = verified.inspect_err(|_| _ = fs::remove(path))?;
+    if verified.is_err() {
+        // Do not resume from bytes that failed verification.
+        let _ = fs::remove(path);
+    }
+    let version = verified?;
     let placed = fs::sync_file(path).and_then(|()| fs::rename(path, wanted.target));
     placed.map_err(|error| write_error(wanted.target, error.io()))?;
     runner.relabel(wanted.target).await;
@@ -368,7 +374,7 @@ pub async fn checksum_file(candidate: &Download) -> Result<String, AttemptError>
             Err(error) => return Err(unreadable(&place, error.io())),
         },
         Location::Url(url) => {
-            let mut response = get(url, 0).await?;
+            let mut response = get(url, /* from: */ 0).await?;
             let mut bytes = Vec::new();
             while let Some(chunk) = response.chunk().await.map_err(|error| read_error(url, &error))? {
                 bytes.extend_from_slice(&chunk);
@@ -403,6 +409,7 @@ fn part_path(target: &Path, sha256: &Sha256) -> PathBuf {
     target.with_file_name(format!(".muster-k3s-{}.part", &sha256.as_str()[..16]))
 }
 
+/// Checks the part file's checksum, architecture and release. Makes it executable, and returns the release.
 async fn verify(
     path: &Path,
     place: &str,
@@ -418,7 +425,7 @@ async fn verify(
     }
     let mut head = Vec::new();
     let file = File::open(path).map_err(|error| write_error(path, error))?;
-    file.take(64).read_to_end(&mut head).map_err(|error| write_error(path, error))?;
+    file.take(ELF_HEADER_BYTES).read_to_end(&mut head).map_err(|error| write_error(path, error))?;
     check_elf(&head, wanted.arch).map_err(|cause| AttemptError::Machine { place: place.clone(), cause })?;
     std::fs::set_permissions(path, Permissions::from_mode(0o755))
         .map_err(|error| write_error(path, error))?;

@@ -119,20 +119,27 @@ pub fn check_elf(head: &[u8], wanted: Arch) -> Result<(), ElfError> {
 /// `sha256sum` writes them, or `SHA256 (<name>) = <64 hex>`, as BSD's tools do. A file that contains only a bare
 /// sum matches any name.
 pub fn find_listed_checksum(text: &str, names: &[&str]) -> Option<Sha256> {
-    let lines = || text.trim_start_matches('\u{feff}').lines().map(str::trim).filter(|line| !line.is_empty());
-    let line_for = |wanted: &str| {
-        lines().find_map(|line| {
-            let (sum, name) = match line.strip_prefix("SHA256 (").and_then(|rest| rest.split_once(") = ")) {
-                Some((name, sum)) => (sum, name),
-                None => line.split_once(char::is_whitespace)?,
-            };
-            let name = name.trim_start().trim_start_matches('*');
-            let name = name.rsplit('/').next().unwrap_or(name);
-            if name == wanted { Sha256::parse(sum.trim()) } else { None }
-        })
+    let text = text.trim_start_matches('\u{feff}'); // A byte order mark.
+    let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    for name in names {
+        if let Some(sum) = lines.iter().find_map(|line| parse_checksum_line(line, name)) {
+            return Some(sum);
+        }
+    }
+    let [bare_sum] = lines[..] else { return None };
+    Sha256::parse(bare_sum)
+}
+
+/// The sum in this line of a checksum file, if the line is about the file `wanted`.
+fn parse_checksum_line(line: &str, wanted: &str) -> Option<Sha256> {
+    let (sum, path) = match line.strip_prefix("SHA256 (").and_then(|rest| rest.split_once(") = ")) {
+        Some((path, sum)) => (sum, path),
+        None => line.split_once(char::is_whitespace)?,
     };
-    let bare_sum = || if lines().count() == 1 { lines().next().and_then(Sha256::parse) } else { None };
-    names.iter().find_map(|name| line_for(name)).or_else(bare_sum)
+    // In binary mode, `sha256sum` writes `*` before the path.
+    let path = path.trim_start().trim_start_matches('*');
+    let name = path.rsplit('/').next().unwrap_or(path);
+    if name == wanted { Sha256::parse(sum.trim()) } else { None }
 }
 
 /// Where k3s itself publishes its releases.
@@ -150,12 +157,11 @@ const BUILT_IN_SUMS: [(&str, Arch, &str); 4] = [
 /// source is a URL and `k3s.checksums` is not set.
 fn known_sum(settings: &K3sSettings, source: &BinarySource, arch: Arch) -> Option<Sha256> {
     let configured = settings.sha256.as_deref().and_then(Sha256::parse);
-    let may_use_built_in = matches!(source, BinarySource::Url(_)) && settings.checksums.is_none();
-    if may_use_built_in {
-        configured.or_else(|| find_built_in_sum(&settings.version, arch))
-    } else {
-        configured
+    if configured.is_some() {
+        return configured;
     }
+    let may_use_built_in = matches!(source, BinarySource::Url(_)) && settings.checksums.is_none();
+    if may_use_built_in { find_built_in_sum(&settings.version, arch) } else { None }
 }
 
 fn find_built_in_sum(release: &str, arch: Arch) -> Option<Sha256> {

@@ -44,12 +44,9 @@ pub(super) async fn fetch_file(
     let http = Http::new();
     let mut failed_servers = Vec::new();
     let mut last_error = None;
-    let wait = |reason: String, pause: Duration| {
-        progress.send_replace(Progress {
-            source: NAME.into(),
-            wait_reason: Some(reason),
-            ..Progress::default()
-        });
+    let report_and_wait = |reason: String, pause: Duration| {
+        let waiting = Progress { source: NAME.into(), wait_reason: Some(reason), ..Progress::default() };
+        progress.send_replace(waiting);
         sleep(pause)
     };
 
@@ -60,13 +57,14 @@ pub(super) async fn fetch_file(
             // The caller uses this machine's configured download sources instead.
             Supply::OwnSources => break,
             Supply::Wait(reason) => {
-                wait(reason, SHORTEST_PAUSE).await;
+                report_and_wait(reason, SHORTEST_PAUSE).await;
                 continue;
             }
         };
 
         // Start at a random server, to spread the load.
-        let first = usize::from(clock::random::<1>().unwrap_or_default()[0]) % offer.from.len();
+        let [random_byte] = clock::random::<1>().unwrap_or_default();
+        let first = usize::from(random_byte) % offer.from.len();
         offer.from.rotate_left(first);
         offer.from.retain(|server| !failed_servers.contains(server));
 
@@ -86,8 +84,9 @@ pub(super) async fn fetch_file(
             break;
         }
 
+        // The pause grows with the time already spent.
         let pause = (started_at.elapsed() / 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
-        wait("waits for its turn: the servers send k3s to other machines".into(), pause).await;
+        report_and_wait("waits for its turn: the servers send k3s to other machines".into(), pause).await;
     }
     last_error.map_or(Ok(None), Err)
 }
@@ -111,18 +110,19 @@ async fn download(
             return Err(std::io::Error::other("the download is too large"));
         }
         digest.update(chunk);
-        let no_throttling = Duration::ZERO;
-        file.write_all(chunk).map(|()| no_throttling)
+        let pause_before_next_chunk = Duration::ZERO;
+        file.write_all(chunk).map(|()| pause_before_next_chunk)
     };
     let mut received = progress.subscribe();
     // Completes when no chunk has arrived for `STALL_TIMEOUT`.
     let stall = async { while timeout(STALL_TIMEOUT, received.changed()).await.is_ok() {} };
 
-    let request = HttpRequest::anonymous(&place, CONNECTION_TIMEOUT, 4_096);
+    let request = HttpRequest::anonymous(&place, CONNECTION_TIMEOUT, /* most_bytes: */ 4_096);
     let answer = tokio::select! {
-        answer = http.stream(&request, None, &mut write) => answer.map_err(|error| unreadable(&server.to_string(), error))?,
+        answer = http.stream(&request, /* body: */ None, &mut write) => answer,
         () = stall => return Err(unreadable(&place, "the server has stopped sending")),
     };
+    let answer = answer.map_err(|error| unreadable(&server.to_string(), error))?;
 
     let found = hex::encode(digest.finish());
     match answer.status {

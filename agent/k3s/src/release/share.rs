@@ -56,11 +56,8 @@ impl Share {
         if let Some(sum) = find_built_in_sum(installed_release, arch)
             && !files.iter().any(|file| file.release == installed_release && file.name == binary_name)
         {
-            files.push(ReleaseFile {
-                release: installed_release.into(),
-                name: binary_name.into(),
-                sha256: sum.to_string(),
-            });
+            let sha256 = sum.to_string();
+            files.push(ReleaseFile { release: installed_release.into(), name: binary_name.into(), sha256 });
         }
 
         let locate = |file: ReleaseFile| {
@@ -106,8 +103,8 @@ async fn send_file(mut file: tokio::fs::File, to: mpsc::Sender<Bytes>, _permit: 
     loop {
         pace.tick().await;
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-        let Ok(1..) = file.read_buf(&mut chunk).await else { return };
-        if to.send_timeout(chunk.into(), STALL_TIMEOUT).await.is_err() {
+        let Ok(bytes_read) = file.read_buf(&mut chunk).await else { return };
+        if bytes_read == 0 || to.send_timeout(chunk.into(), STALL_TIMEOUT).await.is_err() {
             return;
         }
     }

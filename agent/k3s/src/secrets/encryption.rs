@@ -50,9 +50,8 @@ pub fn is_wanted_when_new(settings: &K3sSettings, paths: &Paths) -> bool {
 
 /// Why this k3s cannot rotate keys while Secrets stay readable. `None` if it can.
 pub fn find_rotation_obstacle(settings: &K3sSettings, paths: &Paths, release: &str) -> Option<&'static str> {
-    if find_server_flag("secrets-encryption-provider", settings, paths)
-        .is_some_and(|provider| provider != "aescbc")
-    {
+    let provider = find_server_flag("secrets-encryption-provider", settings, paths);
+    if provider.is_some_and(|provider| provider != "aescbc") {
         return Some(
             "k3s can add only aescbc keys while Secrets stay readable. Remove secrets-encryption-provider",
         );
@@ -115,14 +114,15 @@ pub async fn fetch_server_flags(
 
 /// Reports that the setting was removed from a cluster that has keys.
 pub fn warn_if_setting_removed(settings: &K3sSettings, paths: &Paths) -> Option<Why> {
-    (has_keys(paths) == Some(true) && !is_wanted_when_new(settings, paths)).then(|| {
-        Why::new(
-            Rule::ClusterKeeps,
-            "secrets-encryption is not set, and this cluster has keys for Secrets",
-            "k3s keeps running with it, because it could not read the Secrets otherwise. Put it \
-             back under [k3s.server-config]: secrets-encryption = true",
-        )
-    })
+    if has_keys(paths) != Some(true) || is_wanted_when_new(settings, paths) {
+        return None;
+    }
+    Some(Why::new(
+        Rule::ClusterKeeps,
+        "secrets-encryption is not set, and this cluster has keys for Secrets",
+        "k3s keeps running with it, because it could not read the Secrets otherwise. Put it \
+         back under [k3s.server-config]: secrets-encryption = true",
+    ))
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -144,7 +144,8 @@ pub struct EncryptionApi<'a> {
 
 impl EncryptionApi<'_> {
     pub async fn status(&self) -> anyhow::Result<EncryptionStatus> {
-        Ok(serde_json::from_slice(&self.call("encrypt/status", None).await?)?)
+        let body = self.call("encrypt/status", /* body: */ None).await?;
+        Ok(serde_json::from_slice(&body)?)
     }
 
     /// Runs one stage of a key rotation. k3s refuses it while the servers' keys differ, or if it was already done.
@@ -165,13 +166,14 @@ impl EncryptionApi<'_> {
     /// The keys in the datastore, which every server takes when it starts.
     pub async fn stored_keys(&self) -> anyhow::Result<Option<KeyFile>> {
         const UNREADABLE: &str = "k3s's bootstrap data cannot be read";
-        let files: Value =
-            serde_json::from_slice(&self.call("server-bootstrap", None).await?).ok().context(UNREADABLE)?;
+        let body = self.call("server-bootstrap", /* body: */ None).await?;
+        let files: Value = serde_json::from_slice(&body).ok().context(UNREADABLE)?;
         let Some(content) = files["EncryptionConfig"]["Content"].as_str() else { return Ok(None) };
         let file = STANDARD.decode(content).ok().and_then(|text| KeyFile::parse(&text));
         file.context(UNREADABLE).map(Some)
     }
 
+    /// Sends a PUT with `body`, or a GET without one.
     async fn call(&self, path: &str, body: Option<Value>) -> anyhow::Result<Vec<u8>> {
         let ca = ca_of_servers(self.paths);
         let trust = Trust::Only(ca.yes().context("k3s's CA cannot be read")?.pem().to_vec());

@@ -44,8 +44,8 @@ pub struct KeyFile(Value);
 
 impl KeyFile {
     pub fn parse(text: &[u8]) -> Option<Self> {
-        let file = Self(serde_json::from_slice(text).ok()?);
-        file.0["resources"][0]["providers"].is_array().then_some(file)
+        let json: Value = serde_json::from_slice(text).ok()?;
+        json["resources"][0]["providers"].is_array().then_some(Self(json))
     }
 
     pub fn read(paths: &Paths) -> Known<Self> {
@@ -55,6 +55,7 @@ impl KeyFile {
         fs::known_text(&path).and_then(|text| Self::parse(text.as_bytes()).map_or_else(invalid, Known::Yes))
     }
 
+    /// The keys of all providers. A provider looks like `{"aescbc": {"keys": [...]}}`.
     pub fn keys(&self) -> impl Iterator<Item = &Value> {
         let providers = self.0["resources"][0]["providers"].as_array().into_iter().flatten();
         let kinds = providers.filter_map(Value::as_object).flat_map(serde_json::Map::values);
@@ -101,8 +102,9 @@ pub fn set_keys_aside(paths: &Paths) -> Result<PathBuf, FsError> {
     Ok(copy)
 }
 
-/// Prepares a k3s with `secrets-encryption` for restoring a snapshot. Servers get their keys from the datastore, and
-/// a snapshot from before the encryption has none. Only this server would have the keys on its disk, so they go aside.
+/// Prepares a k3s with `secrets-encryption` for restoring a snapshot. A snapshot from before the encryption has no
+/// keys, so the other servers would get none from the datastore. This server's keys are then set aside, so that it
+/// does not write Secrets that only it can read.
 pub fn prepare_for_restore(paths: &Paths, snapshot: &Path) -> Result<(), FsError> {
     let read_error = FsError::reading(snapshot);
     let may_have_keys = !matches!(count_keys(paths), Known::Absent | Known::Yes(0));

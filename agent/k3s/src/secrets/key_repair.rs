@@ -65,20 +65,21 @@ impl KeyRepair<'_> {
         }
         // Publish on the Node that this server has no keys any more.
         let patch = json!({ "metadata": { "annotations": { ANNOTATION: key_file::state_without_keys() } } });
-        self.api.merge_node(self.node, patch, None).await?;
+        self.api.merge_node(self.node, patch, /* uid: */ None).await?;
         Ok(Repaired::Fully(key_file::set_keys_aside(self.paths)?))
     }
 
     /// This server's key file, if k3s made it here and the datastore does not have it.
     async fn read_unshared_keys(&self) -> anyhow::Result<KeyFile> {
         let local_file = KeyFile::read(self.paths);
-        let was_never_rotated =
-            key_file::state(self.paths).into_result()?.is_some_and(|state| state.is_start());
+        let state = key_file::state(self.paths).into_result()?;
+        let was_never_rotated = state.is_some_and(|state| state.is_start());
         let local_file = match local_file {
             Known::Yes(local_file) if was_never_rotated && local_file.keys().next().is_some() => local_file,
             Known::Unknown(unread) => bail!("{unread}. Nothing was changed"),
             _ => bail!("this server has no key of its own, so it needs no repair. Nothing was changed"),
         };
+
         let stored = self.supervisor.stored_keys().await;
         let stored = stored.map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
         let is_in_datastore = stored.is_some_and(|stored| {
@@ -96,23 +97,24 @@ impl KeyRepair<'_> {
     async fn await_reload(&self) -> anyhow::Result<()> {
         let name = format!("{REPAIR_SECRET_PREFIX}{}", self.node);
         let collection = "/api/v1/namespaces/kube-system/secrets";
-        let key = format!("{SECRETS_PREFIX}kube-system/{name}");
+        let etcd_key = format!("{SECRETS_PREFIX}kube-system/{name}");
         let secret =
             json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": name } }).to_string();
         let deadline = clock::now() + RELOAD_TIMEOUT;
         loop {
             let answer =
                 self.api.write(WriteMode::Create, collection, secret.clone().into_bytes(), MAX_BYTES).await?;
-            // 409: an interrupted repair left it behind.
+            // 409: an interrupted repair left the Secret behind. It says nothing about how Secrets are written now.
             ensure!(matches!(answer.status, 201 | 409), refused("a test Secret", &answer));
+            let was_just_written = answer.status == 201;
+
             // Look for a plain value, and not for the lack of an encrypted one, because Muster's cleanup may have
-            // deleted the Secret. The range up to `key\0` has only this key.
-            let plain = self
-                .etcd
-                .keys_where(&key, &format!("{key}\0"), |value| !value.starts_with(ENCRYPTED))
-                .await?;
+            // deleted the Secret. The range from `etcd_key` to `range_end` has only that one key.
+            let range_end = format!("{etcd_key}\0");
+            let plain_entries =
+                self.etcd.keys_where(&etcd_key, &range_end, |value| !value.starts_with(ENCRYPTED)).await?;
             self.api.send_delete(&format!("{collection}/{name}"), &json!({}), MAX_BYTES).await?;
-            if !plain.is_empty() && answer.status == 201 {
+            if was_just_written && !plain_entries.is_empty() {
                 return Ok(());
             }
             ensure!(clock::now() < deadline, "k3s does not load its key file. See journalctl -u k3s");

@@ -77,16 +77,16 @@ pub async fn end_processes(pods: Pods, grace: &GracePeriods) -> Result<(), EndPo
         send_signal(process, Signal::SIGTERM);
     }
 
-    while let Some(first) = running.first() {
+    while let Some(survivor) = choose_survivor_to_report(&running) {
         let waited = clock::now() - started_at;
-        let workload = running.iter().find(|process| process.kind != ProcessKind::Support);
         if waited > longest_grace + KILL_TIMEOUT {
-            return Err(EndPodsError::StillRuns(workload.unwrap_or(first).clone()));
+            return Err(EndPodsError::StillRuns(survivor.clone()));
         }
 
+        let have_containers_ended = running.iter().all(|process| process.kind == ProcessKind::Support);
         for process in &running {
             let is_due = match process.kind {
-                ProcessKind::Support => workload.is_none(),
+                ProcessKind::Support => have_containers_ended,
                 ProcessKind::Main | ProcessKind::Child => waited >= grace.period_of(process),
             };
             if is_due {
@@ -98,6 +98,11 @@ pub async fn end_processes(pods: Pods, grace: &GracePeriods) -> Result<(), EndPo
         running = tracker.list_running()?;
     }
     Ok(())
+}
+
+/// Prefers a container's process to a shim or pause process. `None` if nothing runs.
+fn choose_survivor_to_report(running: &[PodProcess]) -> Option<&PodProcess> {
+    running.iter().find(|process| process.kind != ProcessKind::Support).or(running.first())
 }
 
 fn send_signal(process: &PodProcess, signal: Signal) {
@@ -134,10 +139,10 @@ impl EndPods {
             tracing::warn!("the pods were not ended or cleaned up completely: {error:#}");
         }
 
-        // Report a container's process rather than a shim or pause process.
-        let survivor =
-            tracker.list_running()?.into_iter().min_by_key(|process| process.kind == ProcessKind::Support);
-        survivor.map_or(Ok(()), |process| Err(EndPodsError::StillRuns(process)))
+        match choose_survivor_to_report(&tracker.list_running()?) {
+            Some(survivor) => Err(EndPodsError::StillRuns(survivor.clone())),
+            None => Ok(()),
+        }
     }
 
     pub async fn run_here(&self) -> anyhow::Result<()> {
@@ -145,7 +150,8 @@ impl EndPods {
 
         if self.clean_up {
             let released = pod_network::release_all(Path::new("/"), &self.k3s_data_dir).await;
-            // Unmount only containerd's mounts. The kubelet's volumes stay for the new containers.
+            // Unmount even if that failed, but only containerd's mounts. The kubelet's volumes stay for the new
+            // containers.
             pod_mounts::unmount(&["/run/k3s/containerd/"])?;
             released?;
         }

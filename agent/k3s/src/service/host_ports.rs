@@ -24,10 +24,11 @@ pub struct HostPort {
     pub port: u64,
 }
 
-/// The call of `portmap` for one running pod.
+/// What is needed to call `portmap` for one running pod.
 struct Mapping {
     attachment: Attachment,
     request: Value,
+    /// The `PATH` that the plug-in gets.
     search_path: String,
 }
 
@@ -44,7 +45,8 @@ impl Mapping {
     /// Whether `portmap` itself reports missing rules. Other failures do not count, and CNI before 0.4.0 has no
     /// `CHECK`.
     async fn is_flushed(&self, plugins: &mut Plugins) -> bool {
-        if self.request["cniVersion"].as_str() < Some("0.4") {
+        let cni_version = self.request["cniVersion"].as_str().unwrap_or_default();
+        if cni_version < "0.4" {
             return false;
         }
         let Err(error) = self.call("CHECK", plugins).await else { return false };

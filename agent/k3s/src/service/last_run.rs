@@ -15,7 +15,8 @@ use muster_sys::edge::fs;
 use muster_sys::edge::systemd::UnitState;
 use serde::{Deserialize, Serialize};
 
-/// k3s must be down this long to be noted as stopped, so that `systemctl stop muster k3s` does not count.
+/// k3s must be down this long before the note says `Stopped`. So after `systemctl stop muster k3s` the note says
+/// `Unwatched`, even if k3s went down just before Muster.
 const CONFIRM_DELAY: Duration = Duration::from_secs(2);
 
 /// The device and inode of etcd's log directory. etcd holds it open, so no other directory gets the same
@@ -73,6 +74,7 @@ impl LastRun {
         Self { path, saved: note.clone(), note, down_since: None, data_replaced: false }
     }
 
+    /// True as soon as k3s is seen down. Only the note waits for `CONFIRM_DELAY`.
     pub fn is_stopped_by_hand(&self) -> bool {
         self.down_since.is_some()
     }
@@ -91,26 +93,36 @@ impl LastRun {
             Known::Absent => return self.clear(),
             Known::Unknown(_) => return,
         };
+        // A note about the other role's service is obsolete.
         self.note.take_if(|note| note.service != role.service());
         if unit.is_up() {
-            let noted_log =
-                self.note.as_ref().filter(|note| note.pid == unit.main_pid).and_then(|note| note.log);
-            let current_log = log.yes().copied();
-            let can_compare = noted_log.is_some() && !log.is_unknown();
-            self.data_replaced = can_compare && noted_log != current_log;
-            let log = if is_voter { noted_log.or(current_log) } else { noted_log };
-            let service = role.service().to_owned();
-            self.note = Some(Note { service, pid: unit.main_pid, log, state: State::Running });
-            self.down_since = None;
+            self.note_running(role, unit.main_pid, is_voter, &log);
         } else if unit.is_down() {
-            let Some(note) = self.note.as_mut().filter(|note| note.state != State::Unwatched) else {
-                return self.clear();
-            };
-            if now - *self.down_since.get_or_insert(now) >= CONFIRM_DELAY {
-                note.state = State::Stopped;
-            }
-            self.data_replaced = false;
+            self.note_down(now);
         }
+    }
+
+    fn note_running(&mut self, role: K3sRole, pid: u32, is_voter: bool, log: &Known<LogIdentity>) {
+        let noted_log = self.note.as_ref().filter(|note| note.pid == pid).and_then(|note| note.log);
+        let current_log = log.yes().copied();
+        let can_compare = noted_log.is_some() && !log.is_unknown();
+        self.data_replaced = can_compare && noted_log != current_log;
+
+        let log = if is_voter { noted_log.or(current_log) } else { noted_log };
+        self.note = Some(Note { service: role.service().to_owned(), pid, log, state: State::Running });
+        self.down_since = None;
+    }
+
+    fn note_down(&mut self, now: Instant) {
+        let Some(note) = &mut self.note else { return self.clear() };
+        if note.state == State::Unwatched {
+            return self.clear();
+        }
+        let down_since = *self.down_since.get_or_insert(now);
+        if now - down_since >= CONFIRM_DELAY {
+            note.state = State::Stopped;
+        }
+        self.data_replaced = false;
     }
 
     fn clear(&mut self) {

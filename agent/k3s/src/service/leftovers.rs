@@ -27,18 +27,23 @@ const RULE_MARKS: [&str; 9] =
 pub async fn remove_all(data_dir: &Path) -> Vec<String> {
     let programs = programs(data_dir);
     let mut remaining = Vec::new();
-    let describe = |error: anyhow::Error| format!("{error:#}");
-    let ended = end_processes(Pods::OfContainerd, &GracePeriods::fixed(STOP_TIMEOUT)).await;
-    remaining.extend(ended.err().map(|cause| format!("pods may still run: {cause}")));
-    remaining.extend(
-        unmount(&MOUNTS).unwrap_or_else(|cause| vec![format!("pods may still have mounts: {cause}")]),
-    );
+    if let Err(cause) = end_processes(Pods::OfContainerd, &GracePeriods::fixed(STOP_TIMEOUT)).await {
+        remaining.push(format!("pods may still run: {cause}"));
+    }
+    match unmount(&MOUNTS) {
+        Ok(remaining_mounts) => remaining.extend(remaining_mounts),
+        Err(cause) => remaining.push(format!("pods may still have mounts: {cause}")),
+    }
     // Use `if_nametoindex`, because `/sys` may show the devices of another network namespace.
     for device in DEVICES.split_whitespace().filter(|name| if_nametoindex(*name).is_ok()) {
-        remaining.extend(run(&programs, "ip", &["link", "delete", device]).await.err().map(describe));
+        if let Err(error) = run(&programs, "ip", &["link", "delete", device]).await {
+            remaining.push(format!("{error:#}"));
+        }
     }
     for family in ["iptables", "ip6tables"] {
-        remaining.extend(remove_rules(&programs, family).await.err().map(describe));
+        if let Err(error) = remove_rules(&programs, family).await {
+            remaining.push(format!("{error:#}"));
+        }
     }
     remaining
 }

@@ -43,6 +43,8 @@ macro_rules! patterns {
     };
 }
 
+/// A row is the id, the rule, and its alternatives in brackets. Parts joined by `&` must all be in the line. A part
+/// without its first letter, such as "ailed to", matches both "Failed to" and "failed to".
 #[rustfmt::skip]
 pub const PATTERNS: &[LogPattern] = patterns![
     63 K3sProxy ["failed to do connect handshake"];
@@ -110,13 +112,14 @@ pub const PATTERNS: &[LogPattern] = patterns![
 
 /// How the Go runtime begins a crash report. Only a line's start counts, because k3s also logs recovered panics.
 const GO_CRASHES: [&str; 2] = ["panic: ", "fatal error: "];
-/// The rows whose message k3s logs only once, although it holds for the whole run. They count at any age.
-const PERSISTENT: [u8; 4] = [18, 26, 42, 52];
+/// The messages that k3s logs only once, although they hold for the whole run. They count at any age.
+const PERSISTENT: [Rule; 4] =
+    [Rule::K3sConfigDiffers, Rule::K3sCertificateTime, Rule::K3sAgentFlag, Rule::K3sUnknownFlag];
 /// Other patterns must be recent, because most messages during a start are transient.
 const RECENT_LINES: usize = 50;
 /// The start of k3s's first log line, in both roles.
 const K3S_STARTING: &str = "Starting k3s ";
-/// The line that the gate logs when it allows a start. k3s may log much later.
+/// The line that the gate, Muster's check before each start, logs when it allows one. k3s may log much later.
 pub const GATE_OPENED: &str = "muster gate: k3s may start";
 /// The start of the gate's line about a proxy.
 pub(super) const PROXY_WARNING: &str = "muster gate: HTTPS_PROXY is set, and NO_PROXY lacks";
@@ -138,14 +141,27 @@ pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
     let lines: Vec<&str> = tail.lines().collect();
     let (before, run) = lines.split_at(last_start(&lines));
     let previous_run = &before[last_start(before)..];
-    let previous_exit_counts = restarted && run.len() <= previous_run.len();
-    let exit_lines = previous_run.iter().filter(|line| previous_exit_counts && reports_exit(line));
-    let recent_start = run.len().saturating_sub(RECENT_LINES);
-    let persistent = run[..recent_start].iter().filter(|line| {
-        classify(line).is_some_and(|pattern| PERSISTENT.contains(&pattern.number)) || reports_exit(line)
-    });
-    let mut found = findings(exit_lines.chain(persistent).chain(&run[recent_start..]).copied());
-    // The gate warns if etcd's calls go through a proxy. That may work, so blame the proxy only when they time out.
+    let (older, recent) = run.split_at(run.len().saturating_sub(RECENT_LINES));
+
+    let mut relevant: Vec<&str> = Vec::new();
+    if restarted && run.len() <= previous_run.len() {
+        relevant.extend(previous_run.iter().copied().filter(|line| reports_exit(line)));
+    }
+    relevant.extend(older.iter().copied().filter(|line| is_persistent(line) || reports_exit(line)));
+    relevant.extend_from_slice(recent);
+
+    let mut found = findings(relevant.into_iter());
+    blame_proxy_for_timeout(run, &mut found);
+    found
+}
+
+fn is_persistent(line: &str) -> bool {
+    classify(line).is_some_and(|pattern| PERSISTENT.contains(&pattern.rule))
+}
+
+/// The gate warns if etcd's calls go through a proxy. That may work, so the warning becomes a finding only when the
+/// calls time out.
+fn blame_proxy_for_timeout(run: &[&str], found: &mut Vec<JournalFinding>) {
     if found.iter().any(|finding| finding.pattern.rule == Rule::K3sMemberAddTimeout)
         && let Some(line) = run.iter().find(|line| line.contains(PROXY_WARNING))
         && let Some(pattern) = PATTERNS.iter().find(|row| row.rule == Rule::K3sProxy)
@@ -153,7 +169,6 @@ pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
         found.retain(|finding| finding.pattern != pattern);
         found.push(JournalFinding { pattern, line: clean(line), times: 1 });
     }
-    found
 }
 
 /// Adds the finding for a crash loop, unless the previous run logged a fatal line, which is a finding already.
@@ -167,7 +182,8 @@ pub fn add_crash_loop(tail: &str, found: &mut Vec<JournalFinding>) {
     }
 
     let error = super::exits::find_last_error(previous_run).unwrap_or("nothing");
-    // Operators see the list in reverse. If the error has its own pattern, that advice is better, so show this last.
+    // Operators see the end of the list first. If the error matches a pattern, that finding has the better advice, so
+    // the crash loop goes to the start of the list.
     let index = if classify(error).is_some() { 0 } else { found.len() };
     found.insert(index, JournalFinding { pattern: EXITS, line: clean(error), times: 1 });
 }

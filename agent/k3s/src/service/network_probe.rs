@@ -106,6 +106,7 @@ fn resolve(server: SocketAddr, name: &str) -> io::Result<()> {
     }
 }
 
+/// See [`NetworkProbe::Search`].
 fn check_search_domain(server: SocketAddr, domain: &str) -> io::Result<()> {
     let error = match query_dns(server, &format!("example.com.{domain}"), TYPE_A) {
         Ok(Answer { code: NO_ERROR, has_records: true }) => {
@@ -154,10 +155,8 @@ fn query_dns(server: SocketAddr, name: &str, record_type: u8) -> io::Result<Answ
 pub fn send_all(probes: &[NetworkProbe]) -> Vec<Option<String>> {
     std::thread::scope(|scope| {
         let threads: Vec<_> = probes.iter().map(|probe| scope.spawn(move || probe.find_error())).collect();
-        threads
-            .into_iter()
-            .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-            .collect()
+        let joined = threads.into_iter().map(|thread| thread.join());
+        joined.map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
     })
 }
 

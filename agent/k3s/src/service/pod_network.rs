@@ -61,6 +61,7 @@ impl Attachment {
         let mut requests = Vec::new();
         for plugin in network.plugins.into_iter().rev() {
             let mut request = Value::Object(plugin);
+            // A plug-in gets only the arguments of the capabilities that it declares.
             let mut arguments = self.capability_args.clone();
             arguments.retain(|capability, _| request["capabilities"][capability] == true);
 
@@ -89,6 +90,7 @@ impl Plugins {
         Self { directories, search_path: HOST_PROGRAMS.to_owned(), timed_out: BTreeSet::new() }
     }
 
+    /// Calls every plug-in, even after one has failed, and returns the first error.
     async fn delete_attachment(&mut self, attachment: &Attachment) -> anyhow::Result<()> {
         let mut outcome = Ok(());
         for request in attachment.build_requests()? {
@@ -195,12 +197,14 @@ pub async fn release_all(root: &Path, data_dir: &Path) -> anyhow::Result<()> {
         let Some(attachment) = attachment.filter(Attachment::is_of_pod) else { continue };
 
         outcome = outcome.and(plugins.delete_attachment(&attachment).await);
+        // The path may begin with `/var/run`, which is a link to `/run`.
         if let Some((_, name)) = attachment.netns.split_once("/run/netns/cni-") {
             namespaces.push(format!("/run/netns/cni-{name}"));
         }
         fs::remove(&file)?;
     }
-    super::pod_mounts::unmount(&Vec::from_iter(namespaces.iter().map(String::as_str)))?;
+    let namespaces: Vec<&str> = namespaces.iter().map(String::as_str).collect();
+    super::pod_mounts::unmount(&namespaces)?;
 
     // A power cut may have emptied the files from which the plug-ins know these addresses.
     let reservations = root.join(RESERVATIONS);

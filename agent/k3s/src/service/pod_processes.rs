@@ -66,6 +66,8 @@ impl Tracker {
         Self { root: root.to_owned(), pods, known: BTreeMap::new() }
     }
 
+    /// Scans `/proc`, updates the remembered processes, and returns them.
+    ///
     /// # Errors
     /// If any process cannot be read, since it may belong to a pod.
     pub fn list_running(&mut self) -> Result<Vec<PodProcess>, FsError> {
@@ -120,10 +122,8 @@ impl Tracker {
     fn is_sandbox(&self, process: &Process) -> bool {
         let Some(container) = &process.container else { return false };
         let config = fs::known_json::<Value>(&self.bundle_of(container).join("config.json"));
-
-        config
-            .yes()
-            .is_some_and(|config| config["annotations"]["io.kubernetes.cri.container-type"] == "sandbox")
+        let Some(config) = config.yes() else { return false };
+        config["annotations"]["io.kubernetes.cri.container-type"] == "sandbox"
     }
 }
 
@@ -206,15 +206,17 @@ fn read_entry(directory: &Path, name: &str) -> Result<String, FsError> {
 fn parse_container(line: &str) -> Option<Container> {
     const SHORTEST_UID: usize = 32;
 
-    let (above, below) = line.split_once("kubepods")?;
-    let mut names = below.split('/');
-    let pod_uid = names.find_map(|name| {
-        let (_, uid) = name.split('.').next()?.rsplit_once("pod")?;
+    let (prefix, path) = line.split_once("kubepods")?;
+    let mut segments = path.split('/');
+    let pod_uid = segments.find_map(|segment| {
+        let (_, uid) = segment.split('.').next()?.rsplit_once("pod")?;
+        // The systemd driver writes the UID's dashes as underscores.
         (uid.len() >= SHORTEST_UID).then(|| uid.replace('_', "-"))
     })?;
-    let id = names.next()?.trim_end_matches(".scope").rsplit('-').next()?;
+    // The container's segment follows the pod's.
+    let id = segments.next()?.trim_end_matches(".scope").rsplit('-').next()?;
 
-    Some(Container { pod_uid, id: id.to_owned(), is_nested: !above.ends_with(":/") })
+    Some(Container { pod_uid, id: id.to_owned(), is_nested: !prefix.ends_with(":/") })
 }
 
 #[cfg(test)]

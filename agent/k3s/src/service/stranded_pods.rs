@@ -19,12 +19,14 @@ use super::pod_processes::{BUNDLES, CONTAINERD_SOCKET};
 const RANGES_FILE: &str = "run/flannel/subnet.env";
 /// The directory with one file for each sandbox that flannel's plug-in has connected.
 const FLANNEL_SANDBOXES: &str = "var/lib/cni/flannel";
+const CTR_FLAGS: [&str; 4] = ["--address", CONTAINERD_SOCKET, "--namespace", "k8s.io"];
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 const IF_UNREADABLE: &str = "a pod whose files cannot be read is not restarted";
 
 /// The IDs of the running sandboxes that are stranded, by their addresses.
 pub fn find_sandboxes(root: &Path) -> Result<BTreeMap<IpAddr, String>, Unread> {
-    let ranges = parse_ranges(&fs::known_text(&root.join(RANGES_FILE)).into_result()?.unwrap_or_default());
+    let ranges_text = fs::known_text(&root.join(RANGES_FILE)).into_result()?.unwrap_or_default();
+    let ranges = parse_ranges(&ranges_text);
     let is_outside = |address: IpAddr| {
         let has_range_of_family = ranges.iter().any(|range| range.is_ipv4() == address.is_ipv4());
         has_range_of_family && !ranges.iter().any(|range| range.contains(address))
@@ -63,18 +65,11 @@ pub async fn restart_all(root: &Path, data_dir: &Path) -> anyhow::Result<()> {
     let mut outcome = Ok(());
 
     for id in BTreeSet::from_iter(find_sandboxes(root)?.into_values()) {
-        let arguments = [
-            "--address",
-            CONTAINERD_SOCKET,
-            "--namespace",
-            "k8s.io",
-            "tasks",
-            "kill",
-            "--signal",
-            "SIGKILL",
-            &id,
-        ];
-        outcome = outcome.and(exec::run(&ctr, &arguments, COMMAND_TIMEOUT).await.map(drop));
+        let kill_task = ["tasks", "kill", "--signal", "SIGKILL", id.as_str()];
+        let arguments = [&CTR_FLAGS[..], &kill_task[..]].concat();
+        // Continue after a failure, and return the first error.
+        let killed = exec::run(&ctr, &arguments, COMMAND_TIMEOUT).await.map(drop);
+        outcome = outcome.and(killed);
     }
     Ok(outcome?)
 }

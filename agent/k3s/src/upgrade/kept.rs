@@ -46,29 +46,31 @@ pub fn swap_in_staged(
 
 /// Keeps the installed binary under this release's name, and deletes other kept ones.
 pub fn keep(target: &Path, data_dir: &Path, release: &str) -> Result<(), FsError> {
-    let staged = None;
-    keep_only(target, data_dir, release, staged)
+    keep_only(target, data_dir, release, /* staged: */ None)
 }
 
 /// Like [`keep`], but does not delete the `staged` binary.
 fn keep_only(target: &Path, data_dir: &Path, release: &str, staged: Option<&Path>) -> Result<(), FsError> {
     let kept = path(target, release);
     let directory = fs::directory_of(target);
-    for name in fs::known_names(directory).assume_absent("old binaries are then not deleted").iter().flatten()
-    {
-        let other = directory.join(name);
+    let names = fs::known_names(directory).assume_absent("old binaries are then not deleted");
+    for name in names.unwrap_or_default() {
+        let other = directory.join(&name);
         let belongs_to = |binary: &Path| other.as_path() == binary || other == unpacked_link(binary);
         let stays = belongs_to(&kept) || staged.is_some_and(belongs_to);
         if name.starts_with(KEPT_PREFIX) && !stays {
             fs::remove(&other)?;
         }
     }
+
     let length = |path: &Path| fs::known_metadata(path).map(|file| file.len()).into_result();
     // A repeated call finds its copy. Copies are atomic and named after their release, so the length is proof enough.
     let is_copied = length(&kept)?.is_some() && length(&kept)? == length(target)?;
     if !is_copied {
         fs::copy_atomic(target, &kept, 0o755)?;
     }
+
+    // Remember which unpacked files belong to the kept binary.
     match fs::known_link(&data_dir.join("data/current")).into_result()? {
         Some(current) => fs::link_atomic(&current, &unpacked_link(&kept)),
         // This k3s has never run here, or was unpacked elsewhere.
@@ -86,22 +88,27 @@ pub fn install_kept(target: &Path, data_dir: &Path, release: &str) -> Result<boo
         return Ok(false);
     }
     if let Some(unpacked_dir) = fs::known_link(&unpacked_link(&kept)).into_result()? {
-        let data = data_dir.join("data");
-        fs::link_atomic(&unpacked_dir, &data.join("current"))?;
-        let plugin = unpacked_dir.join("bin/cni");
-        for name in fs::known_names(&data.join("cni")).into_result()?.into_iter().flatten() {
-            let link = data.join("cni").join(name);
-            // Repoint only the links to k3s's own `cni` binary. Other entries are the operator's plugins.
-            let destination = fs::known_link(&link).into_result()?;
-            let is_k3s_plugin =
-                destination.is_some_and(|to| to.starts_with(&data) && to.ends_with("bin/cni"));
-            if is_k3s_plugin && fs::known_metadata(&plugin).into_result()?.is_some() {
-                fs::link_atomic(&plugin, &link)?;
-            }
-        }
+        repoint_links(&data_dir.join("data"), &unpacked_dir)?;
     }
     fs::rename(&kept, target)?;
     Ok(true)
+}
+
+/// Points `current` and k3s's network plugins at the files in `unpacked_dir`.
+fn repoint_links(data: &Path, unpacked_dir: &Path) -> Result<(), FsError> {
+    fs::link_atomic(unpacked_dir, &data.join("current"))?;
+
+    let plugin = unpacked_dir.join("bin/cni");
+    for name in fs::known_names(&data.join("cni")).into_result()?.unwrap_or_default() {
+        let link = data.join("cni").join(name);
+        // Repoint only the links to k3s's own `cni` binary. Other entries are the operator's plugins.
+        let destination = fs::known_link(&link).into_result()?;
+        let is_k3s_plugin = destination.is_some_and(|to| to.starts_with(data) && to.ends_with("bin/cni"));
+        if is_k3s_plugin && fs::known_metadata(&plugin).into_result()?.is_some() {
+            fs::link_atomic(&plugin, &link)?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

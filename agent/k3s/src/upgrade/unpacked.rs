@@ -69,7 +69,8 @@ pub fn remove_unused(data_dir: &Path, proc_dir: &Path, settled_unix: i64) -> Res
     unused.sort_by_key(|name| !name.starts_with(DELETING_PREFIX));
 
     for name in &unused {
-        let doomed = data.join(format!("{DELETING_PREFIX}{}", name.trim_start_matches(DELETING_PREFIX)));
+        let hash = name.trim_start_matches(DELETING_PREFIX);
+        let doomed = data.join(format!("{DELETING_PREFIX}{hash}"));
         if !name.starts_with(DELETING_PREFIX) {
             fs::rename(&data.join(name), &doomed)?;
         }
@@ -108,7 +109,8 @@ fn find_needed(data: &Path, proc_dir: &Path, settled_unix: i64) -> Option<BTreeS
             Err(_) => return None,
         }
     }
-    // After a rollback, `current` may not point at the directory that k3s uses. Only a process of k3s shows it.
+    // After a rollback, `current` may not point at the directory that k3s uses. So while no process of k3s runs, that
+    // directory is unknown.
     if in_use.is_empty() {
         return None;
     }

@@ -51,9 +51,8 @@ fn a_machine_counts_only_if_the_scheduler_would_use_it() {
 #[test]
 fn a_users_own_lifecycle_of_coredns_stays() {
     let patch_for = |container: Value| {
-        build_coredns_patch(&stored(
-            json!({ "spec": { "template": { "spec": { "containers": [container] } } } }),
-        ))
+        let deployment = stored(json!({ "spec": { "template": { "spec": { "containers": [container] } } } }));
+        build_coredns_patch(&deployment, /* supports_sleep_hook: */ true)
     };
 
     let patch = patch_for(json!({ "name": "coredns" }));

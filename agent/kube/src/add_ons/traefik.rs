@@ -96,11 +96,12 @@ impl TraefikValues {
             Author::K3s | Author::User => self.has_secret,
             // The user has added values. If they make Traefik a DaemonSet, Muster's values no longer apply.
             Author::Both => !is_deployed,
+            // Only the chart's reference to the Secret is left. It stays, because a user's tool may restore it after
+            // every removal.
+            Author::Muster if !self.has_secret => false,
             // The values are stray once the user has replaced k3s's chart. A missing Deployment is not enough, because
-            // Helm may be reinstalling it. If only the chart's reference to the Secret is left, it stays, because a
-            // user's tool may restore it after every removal.
-            Author::Muster => self.has_secret && !self.is_from_k3s(),
-            Author::OlderMuster => !self.is_from_k3s(),
+            // Helm may be reinstalling it.
+            Author::Muster | Author::OlderMuster => !self.is_from_k3s(),
         }
     }
 
@@ -139,14 +140,17 @@ impl TraefikValues {
     /// Adds or removes the chart's reference to the Secret. The patch fails if the chart has changed since it was
     /// read.
     fn build_patch(&self, refers_to_secret: bool) -> Value {
-        // With `ignoreUpdates`, Helm also runs if somebody has deleted the Secret.
-        let reference = json!({ "name": SECRET, "keys": [KEY], "ignoreUpdates": true });
-        let others = self.list_other_secrets().map(|secret| json!(secret));
-        let secrets: Vec<Value> = refers_to_secret.then_some(reference).into_iter().chain(others).collect();
+        let mut secrets: Vec<Value> = self.list_other_secrets().map(|secret| json!(secret)).collect();
+        if refers_to_secret {
+            // With `ignoreUpdates`, Helm also runs if somebody has deleted the Secret.
+            secrets.insert(0, json!({ "name": SECRET, "keys": [KEY], "ignoreUpdates": true }));
+        }
+        // In a merge patch, `null` removes the field.
+        let secrets = if secrets.is_empty() { Value::Null } else { Value::Array(secrets) };
 
         json!({
             "metadata": { "resourceVersion": self.chart.metadata.resource_version },
-            "spec": { "valuesSecrets": (!secrets.is_empty()).then_some(secrets) },
+            "spec": { "valuesSecrets": secrets },
         })
     }
 
@@ -167,10 +171,7 @@ impl TraefikValues {
 impl KubeReader<'_> {
     /// `None` if there is no chart.
     pub(super) async fn read_traefik_values(&self) -> Result<Option<TraefikValues>, KubeError> {
-        let chart: Option<HelmObject> = self.find_object(CHART).await?;
-        let Some(chart) = chart else {
-            return Ok(None);
-        };
+        let Some(chart) = self.find_object::<HelmObject>(CHART).await? else { return Ok(None) };
 
         let config = self.find_object(&format!("{CHART_CONFIGS}/traefik")).await?;
         let secret: Option<IgnoredAny> = self.find_object(&format!("{SECRETS}/{SECRET}")).await?;
@@ -188,8 +189,8 @@ impl KubeApi<'_> {
 
         // Validate strictly, so that a k3s that does not know `valuesSecrets` fails instead of dropping the field.
         let strict_url = format!("{CHART}?fieldValidation=Strict");
-        let refers_to_secret = true;
-        self.put(WriteMode::Merge, &strict_url, &found.build_patch(refers_to_secret), WHAT).await?;
+        let patch = found.build_patch(/* refers_to_secret: */ true);
+        self.put(WriteMode::Merge, &strict_url, &patch, WHAT).await?;
         self.delete_old_config(found).await
     }
 
@@ -203,18 +204,15 @@ impl KubeApi<'_> {
         }
 
         if found.refers_to_secret() {
-            let refers_to_secret = false;
-            self.put(WriteMode::Merge, CHART, &found.build_patch(refers_to_secret), WHAT).await?;
+            let patch = found.build_patch(/* refers_to_secret: */ false);
+            self.put(WriteMode::Merge, CHART, &patch, WHAT).await?;
         }
         self.delete_old_config(found).await
     }
 
     async fn delete_old_config(&self, found: &TraefikValues) -> Result<(), KubeError> {
-        if let Some(config) = found.find_old_config() {
-            self.delete_unchanged(CHART_CONFIGS, &config.metadata).await
-        } else {
-            Ok(())
-        }
+        let Some(config) = found.find_old_config() else { return Ok(()) };
+        self.delete_unchanged(CHART_CONFIGS, &config.metadata).await
     }
 }
 

@@ -27,7 +27,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::mounts::{has_mounted, waits_for_directory};
-use super::{HOSTNAME, LIST_BYTES, PROVISIONER, VOLUMES, find_machine, list_pins};
+use super::{ALL_NODES, HOSTNAME, LIST_BYTES, PROVISIONER, VOLUMES, find_machine, list_pins};
 use crate::objects::volume::{Volume, VolumeClaim};
 use crate::objects::{DataObject, List, Object};
 use crate::{KubeApi, KubeError, KubeReader, NodeInfo};
@@ -90,12 +90,11 @@ impl KubeReader<'_> {
         let volume_name = claim.spec.volume_name.clone().context("the claim has no volume yet")?;
 
         let stored_volume: Option<Value> = self.find_object(&format!("{VOLUMES}/{volume_name}")).await?;
+        let volume_exists = stored_volume.is_some();
+        // An interrupted attempt leaves a saved copy. It may have deleted the volume, or set its policy to `Retain`.
         let saved = self.find_saved_volume(&volume_name).await?;
-        let mut raw_volume = stored_volume
-            .clone()
-            .or(saved.clone())
-            .with_context(|| format!("its volume {volume_name} is gone"))?;
-        // An interrupted attempt may have changed the policy to `Retain`.
+        let mut raw_volume =
+            stored_volume.or(saved.clone()).with_context(|| format!("its volume {volume_name} is gone"))?;
         if let Some(saved) = &saved {
             raw_volume["spec"][RECLAIM_POLICY] = saved["spec"][RECLAIM_POLICY].clone();
         }
@@ -106,8 +105,8 @@ impl KubeReader<'_> {
             volume.metadata.annotation(REPLACEMENT).is_none(),
             "the claim is expendable, and Muster is replacing it with an empty one"
         );
-        let all_nodes = self.nodes("").await?;
-        let old_node = find_machine(&volume, &all_nodes).map(|(name, _has_node)| name);
+        let all_nodes = self.nodes(ALL_NODES).await?;
+        let old_node = find_machine(&volume, &all_nodes).map(|machine| machine.name);
         let (Some(directory), Some(old_node)) = (volume.directory(), old_node) else {
             bail!("{volume_name} is not a local or hostPath volume of one node");
         };
@@ -120,7 +119,7 @@ impl KubeReader<'_> {
             claim_uid: claim.metadata.uid,
             volume_name,
             volume: raw_volume,
-            volume_uid: stored_volume.is_some().then_some(volume.metadata.uid),
+            volume_uid: volume_exists.then_some(volume.metadata.uid),
         })
     }
 
@@ -278,9 +277,10 @@ impl KubeApi<'_> {
             tokio::time::sleep(Duration::from_secs(1)).await;
             let claim: Option<VolumeClaim> =
                 self.find_object(&claim_path(&plan.namespace, &plan.claim)).await?;
-            let claim =
-                claim.filter(|claim| claim.metadata.uid == plan.claim_uid && !claim.metadata.is_deleted());
-            if claim.context("the claim was deleted meanwhile, and its data is kept")?.status.is_bound() {
+            let claim = claim
+                .filter(|claim| claim.metadata.uid == plan.claim_uid && !claim.metadata.is_deleted())
+                .context("the claim was deleted meanwhile, and its data is kept")?;
+            if claim.status.is_bound() {
                 return Ok(());
             }
         }

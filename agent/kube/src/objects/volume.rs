@@ -24,7 +24,8 @@ impl Volume {
         self.spec.local.as_ref().or(self.spec.host_path.as_ref()).map(|source| source.path.as_str())
     }
 
-    /// Whether the kubelet creates a missing directory. With any other volume, the pod waits instead.
+    /// Whether the kubelet creates the directory if it is missing. It does not for a `local` volume, or for a
+    /// `hostPath` of the type `Directory`: the pod then waits.
     pub fn creates_directory(&self) -> bool {
         let source = self.spec.host_path.as_ref();
         source.is_some_and(|source| source.kind.as_deref() != Some("Directory"))

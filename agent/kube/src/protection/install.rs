@@ -24,6 +24,7 @@ pub const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmi
 /// An extra wait for the other API servers, each of which loads changed policies once a second.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(2);
 const ENFORCEMENT_ATTEMPTS: usize = 30;
+const ALL_NODES: &str = "";
 
 struct StoredPolicy {
     policy: Option<Value>,
@@ -83,7 +84,7 @@ impl KubeApi<'_> {
 
         // Muster trusts orders only once the policy is in force. So read the policy last: if it is still pending, the
         // orders and the list of removed machines that were read before it are all untrusted, and can be deleted.
-        let nodes = self.nodes_as_written("").await?;
+        let nodes = self.nodes_as_written(ALL_NODES).await?;
         let removals = self.read_removals().await?;
         let stored = self.read_policy().await?;
         match stored.stage() {
@@ -130,6 +131,7 @@ impl KubeApi<'_> {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+        // The probe is a dry run on this Node, so it also fails if the Node does not exist.
         self.node_as_written(node).await.required("this server has no Node yet")?;
         bail!(
             "the API server does not enforce the admission policy {NAME}. Check that kube-apiserver-arg does not \

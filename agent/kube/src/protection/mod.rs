@@ -71,7 +71,7 @@ impl KubeReader<'_> {
         if Orders::of(&node).is_empty() {
             return Known::Yes(node);
         }
-        match self.ask_policy(name).await {
+        match self.probe_stage(name).await {
             // Read the Node again: the first reading may be from the `Pending` stage, and have a forged order.
             Ok(Some(Stage::InForce)) => self.node_as_written(name).await,
             Ok(_) => {
@@ -89,7 +89,8 @@ impl KubeReader<'_> {
             return Ok(nodes);
         };
 
-        if self.ask_policy(&node_with_order.name).await? == Some(Stage::InForce) {
+        if self.probe_stage(&node_with_order.name).await? == Some(Stage::InForce) {
+            // Read again, because the first list may be from the `Pending` stage.
             return self.nodes_as_written(selector).await;
         }
         nodes.iter_mut().for_each(ignore_orders);
@@ -98,7 +99,7 @@ impl KubeReader<'_> {
 
     /// Fails unless the policy is in force. `node` is any Node that this client may patch.
     pub async fn require_protection(&self, node: &str) -> anyhow::Result<()> {
-        ensure!(self.ask_policy(node).await? == Some(Stage::InForce), UNPROTECTED);
+        ensure!(self.probe_stage(node).await? == Some(Stage::InForce), UNPROTECTED);
         Ok(())
     }
 
@@ -107,7 +108,7 @@ impl KubeReader<'_> {
         const ATTEMPTS: usize = 40;
 
         for _ in 1..ATTEMPTS {
-            if self.ask_policy(node).await? == Some(Stage::InForce) {
+            if self.probe_stage(node).await? == Some(Stage::InForce) {
                 return Ok(());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -117,11 +118,11 @@ impl KubeReader<'_> {
 
     /// Whether the API server enforces the policy, at any stage.
     pub async fn is_policy_enforced(&self, node: &str) -> Result<bool, KubeError> {
-        Ok(self.ask_policy(node).await?.is_some())
+        Ok(self.probe_stage(node).await?.is_some())
     }
 
     /// Sends a dry run, and reads the policy's stage from its refusal. `None` if the policy did not refuse it.
-    async fn ask_policy(&self, node: &str) -> Result<Option<Stage>, KubeError> {
+    async fn probe_stage(&self, node: &str) -> Result<Option<Stage>, KubeError> {
         let patch = json!({ "metadata": { "annotations": { PROBE: "true" } } });
         let answer = self.dry_run_patch(&format!("/api/v1/nodes/{node}"), &patch).await?;
 

@@ -154,10 +154,8 @@ pub fn build_policy(stage: Stage) -> Value {
 }
 
 pub fn build_binding() -> Value {
-    build_object(
-        "ValidatingAdmissionPolicyBinding",
-        json!({ "policyName": NAME, "validationActions": ["Deny"] }),
-    )
+    let spec = json!({ "policyName": NAME, "validationActions": ["Deny"] });
+    build_object("ValidatingAdmissionPolicyBinding", spec)
 }
 
 fn build_object(kind: &str, spec: Value) -> Value {

@@ -212,12 +212,8 @@ impl Walk {
                     visit(whole, entry);
                 }
                 Err(LineError::Changed(head)) => {
-                    let n = head.n;
-                    self.add_fault(
-                        file,
-                        line_no,
-                        format!("(number {n}) was changed: it does not match its hash"),
-                    );
+                    let what = format!("(number {}) was changed: it does not match its hash", head.n);
+                    self.add_fault(file, line_no, what);
                     self.last = Some(head);
                     self.follows_damage = false;
                 }
@@ -234,33 +230,35 @@ impl Walk {
         if self.follows_damage {
             return;
         }
-        let Some(last) = &self.last else {
-            let starts_chain = entry.n == 1 && entry.previous == START;
-            let is_first_line = self.is_first_file && line_no == 1;
-            // The older of two files may continue a file that a rotation has deleted. A single file may not.
-            let continues_deleted_file =
-                is_first_line && file.name == super::files::OLDER && entry.decision.rule == ROTATED;
-            if !starts_chain && !continues_deleted_file {
-                let what = format!("has number {}: what came before it is missing", entry.n);
-                self.add_fault(file, line_no, what);
-            }
-            return;
+        let fault = match &self.last {
+            Some(last) => describe_broken_link(last, entry),
+            None if self.may_be_first(file, line_no, entry) => None,
+            None => Some(format!("has number {}: what came before it is missing", entry.n)),
         };
-        if entry.previous == last.hash && entry.n == last.n + 1 {
-            return;
+        if let Some(what) = fault {
+            self.add_fault(file, line_no, what);
         }
-        let missing = entry.n.saturating_sub(last.n + 1);
-        let what = match missing {
-            0 => format!("(number {}) does not follow number {} before it", entry.n, last.n),
-            1 => format!("(number {}): number {} is missing before it", entry.n, last.n + 1),
-            _ => format!(
-                "(number {}): numbers {} to {} are missing before it",
-                entry.n,
-                last.n + 1,
-                entry.n - 1
-            ),
-        };
-        self.add_fault(file, line_no, what);
+    }
+
+    /// Whether the log may begin with this entry. It must start the chain, except that the older of two files may
+    /// continue a file that a rotation has deleted.
+    fn may_be_first(&self, file: ChainFile<'_>, line_no: usize, entry: &Entry) -> bool {
+        let starts_chain = entry.n == 1 && entry.previous == START;
+        let starts_older_file = self.is_first_file && line_no == 1 && file.name == super::files::OLDER;
+        starts_chain || (starts_older_file && entry.decision.rule == ROTATED)
+    }
+}
+
+/// `None` if the entry is the successor of `last`.
+fn describe_broken_link(last: &Head, entry: &Entry) -> Option<String> {
+    let n = entry.n;
+    let expected = last.n + 1;
+    let missing = n.saturating_sub(expected);
+    match missing {
+        0 if n == expected && entry.previous == last.hash => None,
+        0 => Some(format!("(number {n}) does not follow number {} before it", last.n)),
+        1 => Some(format!("(number {n}): number {expected} is missing before it")),
+        _ => Some(format!("(number {n}): numbers {expected} to {} are missing before it", n - 1)),
     }
 }
 

@@ -12,7 +12,7 @@ use muster_core::decide::{Act, Outcome, Report};
 use muster_core::founding::{Ballot, Certificate};
 use muster_core::gossip::Role;
 use muster_core::ledger::{Data, Record};
-use muster_core::types::{Instant, NodeId, Phase, Rule};
+use muster_core::types::{Instant, NodeId, Pause, Phase, Rule, brief, format_duration};
 
 use super::{Decision, Kind};
 
@@ -22,73 +22,67 @@ pub fn of_record(own_id: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
     if let Some(annulment) = value_if_changed(&old.annulment, &new.annulment) {
         let kind = if annulment.by == *own_id { Kind::Operator } else { Kind::Verdict };
         let cluster = annulment.cluster_id.as_ref().map_or("none known", |cluster| cluster.as_str());
+        let subject = format!("era {}", annulment.era);
         decisions.push(
-            Decision::new(
-                kind,
-                format!("era {}", annulment.era),
-                Rule::EraAnnulled.name(),
-                &annulment.reason,
-            )
-            .with_evidence(format!("said on {}", annulment.by.short()))
-            .with_evidence(format!("its cluster: {cluster}"))
-            .with_evidence(format!("era now: {}", new.era)),
+            Decision::new(kind, subject, Rule::EraAnnulled.name(), &annulment.reason)
+                .with_evidence(format!("said on {}", annulment.by.short()))
+                .with_evidence(format!("its cluster: {cluster}"))
+                .with_evidence(format!("era now: {}", new.era)),
         );
     }
-    if let Some(promised) = value_if_changed(&old.register.promised, &new.register.promised) {
-        let detail = format!("this machine ignores earlier attempts in era {}", new.era);
-        decisions.push(Decision::new(Kind::Vote, ballot(promised), "promised", detail));
+    decisions.extend(of_election(old, new));
+    if let Some(stored) = value_if_changed(&old.certificate, &new.certificate) {
+        decisions.push(of_certificate(Kind::Verdict, Rule::CertificateStored.name(), stored));
     }
-    if let Some(vote) = value_if_changed(&old.register.accepted, &new.register.accepted) {
-        let vote_for = of_certificate(Kind::Vote, "voted", &vote.certificate);
-        decisions.push(Decision { subject: ballot(&vote.ballot), ..vote_for });
-    }
-    if let Some(proposal) = value_if_changed(&old.proposal, &new.proposal) {
-        decisions.push(match &proposal.certificate {
-            None => {
-                let detail = format!("this machine asks for a turn to create the cluster in era {}", new.era);
-                Decision::new(Kind::Vote, ballot(&proposal.ballot), "nominated", detail)
-            }
-            Some(proposed) => {
-                let proposed = of_certificate(Kind::Vote, "proposed", proposed);
-                Decision { subject: ballot(&proposal.ballot), ..proposed }
-            }
-        });
-    }
-    match (&old.certificate, &new.certificate) {
-        (old, Some(new)) if old.as_ref() != Some(new) => {
-            decisions.push(of_certificate(Kind::Verdict, Rule::CertificateStored.name(), new));
-        }
-        (Some(gone), None) => decisions.push(of_certificate(Kind::Verdict, "certificate-dropped", gone)),
-        _ => {}
+    if let (Some(dropped), None) = (&old.certificate, &new.certificate) {
+        decisions.push(of_certificate(Kind::Verdict, "certificate-dropped", dropped));
     }
     if let Some(pause) = value_if_changed(&old.pause, &new.pause) {
-        let (kind, rule, detail) = match pause.over {
-            _ if pause.is_resume() => (Kind::Operator, "resumed", "muster resume".to_owned()),
-            true => (Kind::Verdict, "pause-over", "the time of the pause is over here".to_owned()),
-            false => {
-                let detail = format!(
-                    "muster pause for {}. {}",
-                    muster_core::types::format_duration(pause.seconds),
-                    pause.reason
-                );
-                (Kind::Operator, Rule::Paused.name(), muster_core::types::brief(&detail))
-            }
-        };
-        decisions.push(
-            Decision::new(kind, "cluster", rule, detail).with_evidence(format!("requested on {}", pause.by)),
-        );
+        decisions.push(of_pause(pause).with_evidence(format!("requested on {}", pause.by)));
     }
     if old.data != new.data {
-        decisions.push(
-            of_data_change(&old.data, &new.data)
-                .with_evidence(format!("directories moved aside so far: {}", new.discarded)),
-        );
+        let moved_aside = format!("directories moved aside so far: {}", new.discarded);
+        decisions.push(of_data_change(&old.data, &new.data).with_evidence(moved_aside));
     }
     if new.served && !old.served {
         let detail = "it serves for the first time under this certificate: what is missing from now on is a degradation";
         decisions.push(Decision::new(Kind::Verdict, "this node", "served", detail));
     }
     decisions
+}
+
+/// This machine's new promise, vote and proposal.
+fn of_election(old: &Record, new: &Record) -> Vec<Decision> {
+    let mut decisions = Vec::new();
+    if let Some(promised) = value_if_changed(&old.register.promised, &new.register.promised) {
+        let detail = format!("this machine ignores earlier attempts in era {}", new.era);
+        decisions.push(Decision::new(Kind::Vote, ballot(promised), "promised", detail));
+    }
+    if let Some(vote) = value_if_changed(&old.register.accepted, &new.register.accepted) {
+        let subject = ballot(&vote.ballot);
+        decisions.push(Decision { subject, ..of_certificate(Kind::Vote, "voted", &vote.certificate) });
+    }
+    if let Some(proposal) = value_if_changed(&old.proposal, &new.proposal) {
+        let subject = ballot(&proposal.ballot);
+        if let Some(certificate) = &proposal.certificate {
+            decisions.push(Decision { subject, ..of_certificate(Kind::Vote, "proposed", certificate) });
+        } else {
+            let detail = format!("this machine asks for a turn to create the cluster in era {}", new.era);
+            decisions.push(Decision::new(Kind::Vote, subject, "nominated", detail));
+        }
+    }
+    decisions
+}
+
+fn of_pause(pause: &Pause) -> Decision {
+    if pause.is_resume() {
+        Decision::new(Kind::Operator, "cluster", "resumed", "muster resume")
+    } else if pause.over {
+        Decision::new(Kind::Verdict, "cluster", "pause-over", "the time of the pause is over here")
+    } else {
+        let detail = format!("muster pause for {}. {}", format_duration(pause.seconds), pause.reason);
+        Decision::new(Kind::Operator, "cluster", Rule::Paused.name(), brief(&detail))
+    }
 }
 
 fn value_if_changed<'a, T: PartialEq>(old: &Option<T>, new: &'a Option<T>) -> Option<&'a T> {
@@ -99,19 +93,15 @@ fn value_if_changed<'a, T: PartialEq>(old: &Option<T>, new: &'a Option<T>) -> Op
 pub fn of_start(own_id: &NodeId, name: &str, record: &Record) -> Decision {
     let version = env!("CARGO_PKG_VERSION");
     let (_, data) = describe_data(&record.data);
-    let vote = record.register.accepted.as_ref();
-    let mut line =
-        Decision::new(Kind::Phase, name, "agent-started", format!("version {version}, identity {own_id}"))
-            .with_evidence(format!("era {}, generation {}", record.era, record.generation))
-            .with_evidence(format!("k3s data: {data}"))
-            .with_evidence(format!(
-                "agreed to: {}",
-                record.register.promised.as_ref().map_or("nothing".to_owned(), ballot)
-            ))
-            .with_evidence(format!(
-                "approved: {}",
-                vote.map_or("nothing".to_owned(), |vote| ballot(&vote.ballot))
-            ));
+    let promised = record.register.promised.as_ref().map_or("nothing".to_owned(), ballot);
+    let accepted =
+        record.register.accepted.as_ref().map_or("nothing".to_owned(), |vote| ballot(&vote.ballot));
+    let detail = format!("version {version}, identity {own_id}");
+    let mut line = Decision::new(Kind::Phase, name, "agent-started", detail)
+        .with_evidence(format!("era {}, generation {}", record.era, record.generation))
+        .with_evidence(format!("k3s data: {data}"))
+        .with_evidence(format!("agreed to: {promised}"))
+        .with_evidence(format!("approved: {accepted}"));
     if let Some(known) = &record.certificate {
         line = line.with_evidence(format!("certificate: cluster {}", known.cluster_id));
     }
@@ -168,17 +158,16 @@ fn describe_data(data: &Data) -> (&'static str, String) {
 
 fn of_data_change(old: &Data, new: &Data) -> Decision {
     let (rule, detail) = describe_data(new);
-    let kind = if matches!(new, Data::Discarding { .. } | Data::Recovering { .. }) {
-        Kind::Remedy
-    } else {
-        Kind::Verdict
-    };
-    Decision::new(kind, "k3s data", rule, detail).with_evidence(format!("before: {}", describe_data(old).1))
+    let is_repair = matches!(new, Data::Discarding { .. } | Data::Recovering { .. });
+    let kind = if is_repair { Kind::Remedy } else { Kind::Verdict };
+    let (_, before) = describe_data(old);
+    Decision::new(kind, "k3s data", rule, detail).with_evidence(format!("before: {before}"))
 }
 
 /// Remembers the logged decisions, so that a node that retries every second does not log every second.
 #[derive(Debug, Default)]
 pub struct DecisionFilter {
+    /// The phase, and the rule of the first reason, in the last tick.
     phase: Option<Phase>,
     rule: Option<Cow<'static, str>>,
     /// The logged outcome of each step that failed or was refused in the last tick, by the step's `step_key`.
@@ -186,9 +175,7 @@ pub struct DecisionFilter {
     /// The `BLOCKED_REPAIR_RULES` reasons of the last tick.
     blocked_repairs: BTreeSet<Cow<'static, str>>,
     state_logged_at: BTreeMap<(Phase, Cow<'static, str>), Instant>,
-    /// A leaky bucket: how many repeats count against `MAX_REPEATS`, and when that count next drops by one.
-    repeat_count: u32,
-    next_leak_at: Instant,
+    repeats: RepeatLimit,
     /// Changes that were left out since the last logged one.
     left_out: u64,
 }
@@ -198,6 +185,35 @@ pub struct DecisionFilter {
 const MAX_REPEATS: u32 = 30;
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1_200);
 const DAY: Duration = Duration::from_secs(86_400);
+
+/// A leaky bucket: how many repeats count against [`MAX_REPEATS`], and when that count next drops by one.
+#[derive(Debug, Default)]
+struct RepeatLimit {
+    count: u32,
+    next_leak_at: Instant,
+}
+
+impl RepeatLimit {
+    fn has_room(&self, now: Instant) -> bool {
+        self.count < MAX_REPEATS || now >= self.next_leak_at
+    }
+
+    /// Counts a repeat, or returns false if there is no room for it.
+    fn try_take(&mut self, now: Instant) -> bool {
+        if !self.has_room(now) {
+            return false;
+        }
+        while self.count > 0 && now >= self.next_leak_at {
+            self.count -= 1;
+            self.next_leak_at += REPEAT_INTERVAL;
+        }
+        if self.count == 0 {
+            self.next_leak_at = now + REPEAT_INTERVAL;
+        }
+        self.count += 1;
+        true
+    }
+}
 
 /// Reasons why a repair of the cluster is held back. Normally only a plan's first reason gets a line of its own,
 /// but these get one wherever they are in the plan's list.
@@ -224,15 +240,15 @@ impl DecisionFilter {
     }
 
     /// The lines to log after a tick: the results of irreversible steps, steps that were refused, and a change of
-    /// the phase or of the first reason.
+    /// the phase or of the first reason. Each `note_` method remembers what it sees, and returns only what is new.
     pub fn after_tick(&mut self, now: Instant, node: &str, report: &Report) -> Vec<Decision> {
-        let mut decisions = self.list_outcomes(node, report);
-        decisions.extend(self.list_blocked_repairs(now, node, report));
-        decisions.extend(self.find_state_change(now, node, report));
+        let mut decisions = self.note_outcomes(node, report);
+        decisions.extend(self.note_blocked_repairs(now, node, report));
+        decisions.extend(self.note_state_change(now, node, report));
         decisions
     }
 
-    fn list_outcomes(&mut self, node: &str, report: &Report) -> Vec<Decision> {
+    fn note_outcomes(&mut self, node: &str, report: &Report) -> Vec<Decision> {
         let mut decisions = Vec::new();
         let previous_outcomes = std::mem::take(&mut self.outcomes);
         for (act, outcome) in &report.outcomes {
@@ -265,46 +281,34 @@ impl DecisionFilter {
         decisions
     }
 
-    fn list_blocked_repairs(&mut self, now: Instant, node: &str, report: &Report) -> Vec<Decision> {
+    fn note_blocked_repairs(&mut self, now: Instant, node: &str, report: &Report) -> Vec<Decision> {
         let mut decisions = Vec::new();
         let previous_rules = std::mem::take(&mut self.blocked_repairs);
         for why in report.plan.why.iter().skip(1).filter(|why| why.has_any_rule(&BLOCKED_REPAIR_RULES)) {
-            let is_new = self.blocked_repairs.insert(why.rule.clone()) && !previous_rules.contains(&why.rule);
-            if is_new && self.take_repeat_slot(now) {
+            let is_first_in_tick = self.blocked_repairs.insert(why.rule.clone());
+            if is_first_in_tick && !previous_rules.contains(&why.rule) && self.repeats.try_take(now) {
                 decisions.push(Decision::new(Kind::Refusal, node, why.rule.clone(), why.detail.clone()));
             }
         }
         decisions
     }
 
-    fn find_state_change(&mut self, now: Instant, node: &str, report: &Report) -> Option<Decision> {
+    fn note_state_change(&mut self, now: Instant, node: &str, report: &Report) -> Option<Decision> {
         let plan = &report.plan;
-        let first_reason = plan.why.first();
-        let rule = first_reason.map(|why| why.rule.clone());
+        let rule = plan.why.first().map(|why| why.rule.clone());
+        let has_changed = self.phase != Some(plan.phase) || self.rule != rule;
         let previous_phase = self.phase.replace(plan.phase);
-        let has_new_phase = previous_phase != Some(plan.phase);
-        let has_new_rule = self.rule != rule;
-        self.rule.clone_from(&rule);
+        self.rule = rule;
         // If changes were left out, log the current state as soon as the rate limit allows.
-        let can_catch_up = self.left_out > 0 && self.is_below_repeat_limit(now);
-        let should_log = has_new_phase || has_new_rule || can_catch_up;
-        if !should_log {
+        let can_catch_up = self.left_out > 0 && self.repeats.has_room(now);
+        if !has_changed && !can_catch_up {
             return None;
         }
-        let mut line = Decision::new(
-            if has_new_phase { Kind::Phase } else { Kind::Verdict },
-            node,
-            rule.unwrap_or_else(|| plan.phase.word().into()),
-            first_reason.map_or(Cow::Borrowed(""), |why| why.detail.clone()),
-        );
-        line.evidence.push(match previous_phase {
-            Some(before) if before != plan.phase => format!("phase: {}, before: {before}", plan.phase),
-            _ => format!("phase: {}", plan.phase),
-        });
-        line.evidence.extend(plan.why.iter().skip(1).map(|why| format!("{}: {}", why.rule, why.detail)));
+
+        let mut line = of_state(node, report, previous_phase);
         let state = (plan.phase, Cow::Owned(line.rule.clone()));
         self.state_logged_at.retain(|_, at| now - *at < DAY);
-        if self.state_logged_at.contains_key(&state) && !self.take_repeat_slot(now) {
+        if self.state_logged_at.contains_key(&state) && !self.repeats.try_take(now) {
             self.left_out += 1;
             return None;
         }
@@ -315,25 +319,23 @@ impl DecisionFilter {
         }
         Some(line)
     }
+}
 
-    fn is_below_repeat_limit(&mut self, now: Instant) -> bool {
-        while self.repeat_count > 0 && now >= self.next_leak_at {
-            self.repeat_count -= 1;
-            self.next_leak_at += REPEAT_INTERVAL;
-        }
-        self.repeat_count < MAX_REPEATS
-    }
-
-    fn take_repeat_slot(&mut self, now: Instant) -> bool {
-        if !self.is_below_repeat_limit(now) {
-            return false;
-        }
-        if self.repeat_count == 0 {
-            self.next_leak_at = now + REPEAT_INTERVAL;
-        }
-        self.repeat_count += 1;
-        true
-    }
+/// The line for the current phase and its first reason. The other reasons are its evidence.
+fn of_state(node: &str, report: &Report, previous_phase: Option<Phase>) -> Decision {
+    let phase = report.plan.phase;
+    let reasons = &report.plan.why;
+    let kind = if previous_phase == Some(phase) { Kind::Verdict } else { Kind::Phase };
+    let mut line = match reasons.first() {
+        Some(why) => Decision::new(kind, node, why.rule.clone(), why.detail.clone()),
+        None => Decision::new(kind, node, phase.word(), String::new()),
+    };
+    line.evidence.push(match previous_phase {
+        Some(before) if before != phase => format!("phase: {phase}, before: {before}"),
+        _ => format!("phase: {phase}"),
+    });
+    line.evidence.extend(reasons.iter().skip(1).map(|why| format!("{}: {}", why.rule, why.detail)));
+    line
 }
 
 fn format_as_json(act: &Act) -> String {

@@ -12,6 +12,7 @@ use super::{Decision, Kind, files};
 /// The rule for "an incomplete end was moved to another file".
 pub const TORN: &str = "log-torn";
 const DAMAGED: &str = "log-damaged";
+const SUBJECT: &str = "decision log";
 
 /// The largest file, in bytes: some 20,000 lines. Two files are kept.
 const MAX_FILE_BYTES: u64 = 8 << 20;
@@ -51,48 +52,63 @@ impl DecisionLog {
 
     pub(super) fn open_limited(state_dir: &Path, limit: u64) -> Result<Self, DecisionError> {
         fs::create_directory(state_dir, 0o700)?;
-        let path = state_dir.join(files::NEWER);
-        let mut file = LineFile::open(&path, MODE)?;
+        let file = LineFile::open(&state_dir.join(files::NEWER), MODE)?;
         let bytes = file.tail(TAIL_BYTES)?;
+        let mut log = Self { directory: state_dir.to_owned(), file, head: Head::default(), limit };
+
         let tail = chain::tail(&bytes);
         if let Some(head) = tail.head {
-            let mut log = Self { directory: state_dir.to_owned(), file, head, limit };
+            log.head = head;
             if tail.torn_bytes > 0 {
                 log.move_torn_line(&bytes[bytes.len() - tail.torn_bytes..])?;
             }
-            return Ok(log);
-        }
-        // The file has no complete line. If it is short, a crash tore its first line. If it is long, it is
-        // damaged, and is moved aside.
-        let mut repair_notice = None;
-        if file.length() > TAIL_BYTES {
-            fs::rename(&path, &state_dir.join(files::DAMAGED))?;
-            file = LineFile::open(&path, MODE)?;
-            let detail = format!("its end had no complete line: kept in {}", files::DAMAGED);
-            repair_notice = Some(Decision::new(Kind::Verdict, SUBJECT, DAMAGED, detail));
-        } else if !bytes.is_empty() {
-            save_torn_line(state_dir, &bytes)?;
-            repair_notice = Some(torn_notice(bytes.len()));
-        }
-        // Continue the chain of the rotated file, if there is one.
-        let older = state_dir.join(files::OLDER);
-        let mut older_head = None;
-        if !fs::known_there(&older).is_absent() {
-            older_head = chain::tail(&LineFile::open(&older, MODE)?.tail(TAIL_BYTES)?).head;
-        }
-        let rotation = older_head.as_ref().map(|head| rotation_notice(head.n));
-        let mut log =
-            Self { directory: state_dir.to_owned(), file, head: older_head.unwrap_or_default(), limit };
-        let mut lines = String::new();
-        for decision in rotation.iter().chain(&repair_notice) {
-            let (line, head) = log.render_line(decision)?;
-            lines += &line;
-            log.head = head;
-        }
-        if !lines.is_empty() {
-            log.file.replace_end(0, lines.as_bytes())?;
+        } else {
+            let repair_notice = log.save_invalid_content(&bytes)?;
+            log.begin_file(repair_notice)?;
         }
         Ok(log)
+    }
+
+    /// Saves the content of a file whose `end` has no valid line, and returns the notice about that. A long file is
+    /// damaged, and is moved aside. A short one holds a first line that a crash tore.
+    fn save_invalid_content(&mut self, end: &[u8]) -> Result<Option<Decision>, DecisionError> {
+        if self.file.length() > TAIL_BYTES {
+            let path = self.directory.join(files::NEWER);
+            fs::rename(&path, &self.directory.join(files::DAMAGED))?;
+            self.file = LineFile::open(&path, MODE)?;
+            let detail = format!("its end had no complete line: kept in {}", files::DAMAGED);
+            return Ok(Some(Decision::new(Kind::Verdict, SUBJECT, DAMAGED, detail)));
+        }
+        if end.is_empty() {
+            return Ok(None);
+        }
+        save_torn_line(&self.directory, end)?;
+        Ok(Some(torn_notice(end.len())))
+    }
+
+    /// Overwrites the file with its first lines, which continue the chain of the rotated file, if there is one.
+    fn begin_file(&mut self, repair_notice: Option<Decision>) -> Result<(), DecisionError> {
+        let mut notices = Vec::new();
+        let older = self.directory.join(files::OLDER);
+        if !fs::known_there(&older).is_absent() {
+            let older_end = LineFile::open(&older, MODE)?.tail(TAIL_BYTES)?;
+            if let Some(head) = chain::tail(&older_end).head {
+                notices.push(rotation_notice(head.n));
+                self.head = head;
+            }
+        }
+        notices.extend(repair_notice);
+
+        let mut lines = String::new();
+        for notice in &notices {
+            let (line, head) = self.render_line(notice)?;
+            lines += &line;
+            self.head = head;
+        }
+        if !lines.is_empty() {
+            self.file.replace_end(0, lines.as_bytes())?;
+        }
+        Ok(())
     }
 
     pub fn head(&self) -> &Head {
@@ -109,12 +125,9 @@ impl DecisionLog {
     /// The last events of the cluster in this file, the newest first.
     pub fn last_events(&self, limit: usize) -> Result<Vec<Entry>, DecisionError> {
         let bytes = self.file.tail(LAST_EVENTS_READ_BYTES)?;
-        let entries = bytes.rsplit(|&byte| byte == b'\n').filter_map(|line| chain::read(line).ok());
-        Ok(entries
-            .map(|(entry, _)| entry)
-            .filter(|entry| entry.decision.kind == Kind::Cluster)
-            .take(limit)
-            .collect())
+        let lines = bytes.rsplit(|&byte| byte == b'\n');
+        let entries = lines.filter_map(|line| chain::read(line).ok()).map(|(entry, _)| entry);
+        Ok(entries.filter(|entry| entry.decision.kind == Kind::Cluster).take(limit).collect())
     }
 
     /// Adds a line. With `sync` it is on the disk when this returns.
@@ -180,8 +193,6 @@ impl DecisionLog {
         Ok(())
     }
 }
-
-const SUBJECT: &str = "decision log";
 
 fn rotation_notice(last: u64) -> Decision {
     let detail = format!("continues after number {last}, the last one in {}", files::OLDER);

@@ -7,7 +7,7 @@ use maud::{Markup, html};
 use muster_core::gossip::Role;
 use muster_core::status::headline::{ClusterSummary, live_names};
 use muster_core::status::{Status, StatusPeer};
-use muster_core::types::Phase;
+use muster_core::types::{Phase, counted};
 
 use super::text::{name, sentence};
 use super::{short_list, time};
@@ -58,9 +58,19 @@ impl MachineRow<'_> {
     }
 }
 
-/// The state of a machine that answers.
-fn describe(phase: Phase, ready: Option<bool>, why: &str) -> (MachineState, String) {
-    let because = if why.is_empty() { String::new() } else { format!(": {why}") };
+fn describe(peer: &StatusPeer) -> (MachineState, String) {
+    if !peer.live {
+        let silence = peer.silent_seconds.map(|seconds| format!("silent for {}", time(seconds)));
+        return (
+            MachineState::Silent,
+            silence.unwrap_or_else(|| "silent since Muster started here".to_owned()),
+        );
+    }
+
+    let phase = peer.phase;
+    // A balancer, which only forwards connections to the API, has no Node, so it counts as Ready.
+    let ready = if peer.balances { Some(true) } else { peer.ready };
+    let because = if peer.why.is_empty() { String::new() } else { format!(": {}", peer.why) };
     match (phase, ready) {
         (Phase::Serving, Some(true)) => (MachineState::Healthy, "serving".to_owned()),
         (Phase::Serving, Some(false)) => (MachineState::Unhealthy, "not Ready".to_owned()),
@@ -83,18 +93,12 @@ fn machines<'a>(status: &'a Status, own: &'a StatusPeer) -> Vec<MachineRow<'a>> 
     let is_shown = |peer: &StatusPeer| {
         let has_served = matches!(peer.phase, Phase::Serving | Phase::Degraded);
         let is_name_reused = live.contains(&*peer.name);
-        let was_joining = !has_served && peer.why != "leaving" && !is_name_reused;
-        peer.live || silent_members.contains(&*peer.name) || was_joining
+        let fell_silent_while_joining = !has_served && peer.why != "leaving" && !is_name_reused;
+        peer.live || silent_members.contains(&*peer.name) || fell_silent_while_joining
     };
     let uses_etcd = status.vitals.datastore.is_none();
-    // A balancer, which only forwards connections to the API, has no Node, so it counts as Ready.
-    let ready = |ready: Option<bool>, balances: bool| if balances { Some(true) } else { ready };
     let rows = std::iter::once(own).chain(status.peers.iter().filter(|peer| is_shown(peer))).map(|peer| {
-        let (state, description) = match (peer.live, peer.silent_seconds) {
-            (true, _) => describe(peer.phase, ready(peer.ready, peer.balances), &peer.why),
-            (false, Some(seconds)) => (MachineState::Silent, format!("silent for {}", time(seconds))),
-            (false, None) => (MachineState::Silent, "silent since Muster started here".to_owned()),
-        };
+        let (state, description) = describe(peer);
         // A silent machine does not count as a voter, because its last report may be outdated.
         let votes = uses_etcd && peer.live && peer.voter == Some(true);
         MachineRow { peer, votes, state, description }
@@ -104,34 +108,37 @@ fn machines<'a>(status: &'a Status, own: &'a StatusPeer) -> Vec<MachineRow<'a>> 
     machines
 }
 
-pub(super) fn section(status: &Status) -> Markup {
-    let own = status.own_as_peer();
-    let machines = machines(status, &own);
+/// How many machines have each role: `3 servers, 1 agent`.
+fn count_by_role(machines: &[MachineRow<'_>]) -> String {
     let servers = machines.iter().filter(|machine| machine.peer.role == Role::Server).count();
     let agents = machines.iter().filter(|machine| machine.peer.role == Role::Agent).count();
     let balancers = machines.iter().filter(|machine| machine.peer.balances).count();
+    let others = machines.len().saturating_sub(servers + agents + balancers);
+
+    let mut parts = Vec::new();
+    for (count, role) in [(servers, "server"), (agents, "agent"), (balancers, "balancer")] {
+        if count > 0 {
+            parts.push(counted(count, role));
+        }
+    }
+    if others > 0 {
+        parts.push(format!("{} without a role", counted(others, "machine")));
+    }
+    parts.join(", ")
+}
+
+pub(super) fn section(status: &Status) -> Markup {
+    let own = status.own_as_peer();
+    let machines = machines(status, &own);
     let mut zones: BTreeMap<&str, Vec<&MachineRow<'_>>> = BTreeMap::new();
     for machine in &machines {
         zones.entry(&machine.peer.zone).or_default().push(machine);
     }
-    let roles = [
-        (servers, ["server", "servers"]),
-        (agents, ["agent", "agents"]),
-        (balancers, ["balancer", "balancers"]),
-        (
-            machines.len().saturating_sub(servers + agents + balancers),
-            ["machine without a role", "machines without a role"],
-        ),
-    ];
-    let roles = roles.into_iter().filter(|(count, _)| *count > 0);
-    let roles: Vec<_> = roles
-        .map(|(count, [singular, plural])| format!("{count} {}", if count > 1 { plural } else { singular }))
-        .collect();
     let is_large = machines.len() > MAX_CARDS;
     html! {
         section.wide {
             h2 { "Machines" }
-            p.lead { (roles.join(", ")) }
+            p.lead { (count_by_role(&machines)) }
             @if is_large { (legend(&machines)) }
             div.zones {
                 @for (zone, machines) in &zones {
@@ -178,10 +185,15 @@ fn squares(machines: &[&MachineRow<'_>]) -> Markup {
 
 /// How many machines are in each state: `97 healthy, 2 silent`.
 fn count_by_state(machines: &[&MachineRow<'_>]) -> String {
-    let of = |state: MachineState| machines.iter().filter(|machine| machine.state == state).count();
-    let counts = MachineState::ALL.into_iter().rev().map(|state| (of(state), state.appearance().2));
-    let counts = counts.filter(|(count, _)| *count > 0).map(|(count, word)| format!("{count} {word}"));
-    counts.collect::<Vec<_>>().join(", ")
+    let mut parts = Vec::new();
+    for state in MachineState::ALL.into_iter().rev() {
+        let count = machines.iter().filter(|machine| machine.state == state).count();
+        let (_, _, word) = state.appearance();
+        if count > 0 {
+            parts.push(format!("{count} {word}"));
+        }
+    }
+    parts.join(", ")
 }
 
 fn legend(machines: &[MachineRow<'_>]) -> Markup {

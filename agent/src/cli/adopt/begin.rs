@@ -12,7 +12,7 @@ use muster_core::decide::adoption::AdoptRequest;
 use muster_core::gossip::Role;
 use muster_core::identity::token;
 use muster_core::k3s::K3sRole;
-use muster_core::types::{CaHash, Known, Secret};
+use muster_core::types::{CaHash, Secret};
 use muster_k3s::settings::{load, load_without_token};
 use muster_k3s::{CaBundle, Paths};
 use muster_kube::KubeApi;
@@ -100,9 +100,9 @@ pub(super) fn begin_on_first_server(ctx: &Invocation, accepts_outage: bool) -> a
         )?;
     let cluster = runtime.block_on(look(&http, &k3s.paths))?;
     refuse_if_any(&refusals(&cluster, &k3s.paths, &k3s.name)?)?;
-    let sqlite = matches!(cluster.storage, Storage::Sqlite);
+    let is_sqlite = matches!(cluster.storage, Storage::Sqlite);
     ensure!(
-        !sqlite || accepts_outage,
+        !is_sqlite || accepts_outage,
         "this cluster is in sqlite, and Muster needs etcd. {}. Nothing was changed. To begin: muster adopt --yes \
          --accept-outage",
         sqlite::describe_downtime(&k3s.paths)?
@@ -117,22 +117,25 @@ pub(super) fn begin_on_first_server(ctx: &Invocation, accepts_outage: bool) -> a
         (settings::SERVER_TOKEN, read_password("token")?),
         (settings::AGENT_TOKEN, read_password("agent-token")?),
     ];
-    let new_token =
-        fs::read_text(Path::new(TOKEN_FILE))?.map_or(token::generate(clock::random()?), Secret::new);
-    secrets.push((TOKEN_FILE, new_token));
+    let stored_token = fs::read_text(Path::new(TOKEN_FILE))?;
+    let new_token = token::generate(clock::random()?);
+    secrets.push((TOKEN_FILE, stored_token.map_or(new_token, Secret::new)));
     let mut with_token_file = document.clone();
     with_token_file["token-file"] = TOKEN_FILE.into();
     validate_settings(&with_token_file, &secrets)?;
     // Fail here on any error that is not about the token. If `ctx.load` then fails, the machine has no token yet.
     load_without_token(Path::new("/"), &Env::of_command(), &ctx.flags)?;
-    // If the operator has configured a token elsewhere, drop the new token, which is the last of `secrets`.
-    match ctx.load() {
-        Ok(loaded) if loaded.token_source != TokenSource::File(TOKEN_FILE.into()) => drop(secrets.pop()),
-        _ => document = with_token_file,
+    let has_token_elsewhere =
+        ctx.load().is_ok_and(|loaded| loaded.token_source != TokenSource::File(TOKEN_FILE.into()));
+    if has_token_elsewhere {
+        secrets.retain(|(path, _)| *path != TOKEN_FILE);
+    } else {
+        document = with_token_file;
     }
 
     runtime.block_on(take_adoption_lease(&local_api(&http, &k3s.paths, k3s.role)?, &k3s.name))?;
-    let request = AdoptRequest::Watch { role: Role::Server, ca: k3s.ca.clone(), first: true, sqlite };
+    let request =
+        AdoptRequest::Watch { role: Role::Server, ca: k3s.ca.clone(), first: true, sqlite: is_sqlite };
     prepare(&k3s, &document, &secrets, &request)?;
     up::up(ctx, Detail::BRIEF)
 }
@@ -197,18 +200,19 @@ fn prepare(
 
 /// Takes the adoption Lease for this server. Only one server can, so two operators cannot begin two adoptions.
 async fn take_adoption_lease(api: &KubeApi<'_>, name: &str) -> anyhow::Result<()> {
-    let mut lease = api.lease(FIRST_SERVER_LEASE).await.into_result()?;
-    if lease.as_ref().is_none_or(|lease| lease.holder.is_none()) {
+    let lease = api.lease(FIRST_SERVER_LEASE).await.into_result()?;
+    let mut holder = lease.as_ref().and_then(|lease| lease.holder.clone());
+    if holder.is_none() {
         let now = clock::wall_text();
         let written =
             api.write_lease(FIRST_SERVER_LEASE, lease.as_ref(), name, &now, Duration::from_secs(1)).await;
         // Another server may have been faster, so read the Lease again. If no holder shows, the write's result counts.
-        lease = match (written, api.lease(FIRST_SERVER_LEASE).await) {
-            (_, Known::Yes(lease)) if lease.holder.is_some() => Some(lease),
-            (written, _) => return Ok(written?),
-        };
+        holder = api.lease(FIRST_SERVER_LEASE).await.yes().and_then(|lease| lease.holder.clone());
+        if holder.is_none() {
+            return Ok(written?);
+        }
     }
-    match lease.and_then(|lease| lease.holder).as_deref().map(muster_core::types::brief) {
+    match holder.as_deref().map(muster_core::types::brief) {
         Some(other) if other != name => bail!(
             "the adoption of this cluster has begun on {other}. Nothing was changed. To follow, run there: muster invite | \
              ssh root@{name} sh. Only if Muster runs on no machine of this cluster: kubectl -n kube-system delete lease \

@@ -5,7 +5,7 @@ use muster_client::cli::context::Invocation;
 use muster_client::cli::terminal::screen;
 use muster_client::cli::{DONE, PARKED, WAITING, runtime};
 use muster_core::k3s::K3sRole;
-use muster_core::types::{columns, counted, yes_or_no};
+use muster_core::types::{columns, counted};
 use muster_k3s::Paths;
 use muster_k3s::config::config_file::is_musters;
 use muster_k3s::config::extra_files::text_for_k3s;
@@ -50,8 +50,8 @@ fn describe_cluster(found: &FoundCluster, assessment: &Assessment, width: usize)
     rows.extend(found.machines.iter().map(|machine| {
         let address = machine.address.map_or_else(|| "-".to_owned(), |address| address.to_string());
         let role = if machine.server { "server" } else { "agent" };
-        [&*machine.name, &address, role, yes_or_no(Some(machine.ready), ""), &machine.k3s_version]
-            .map(str::to_owned)
+        let ready = if machine.ready { "yes" } else { "no" };
+        [&*machine.name, &address, role, ready, &machine.k3s_version].map(str::to_owned)
     }));
     let mut text =
         format!("{servers}, {agents}, datastore: {}\n\n{}\n", found.storage.name(), columns(&rows));
@@ -83,18 +83,13 @@ fn describe_next_step(ctx: &Invocation, paths: &Paths, found: &FoundCluster, ref
         );
         notes += &wrap(&text, "", "  ", screen::width());
     }
-    let command = match found.storage {
-        _ if crate::cli::watched::is_watched(ctx) => {
-            return notes + "Muster watches this cluster. See: muster status\n";
-        }
-        Storage::Sqlite => {
-            notes.extend(
-                sqlite::describe_downtime(paths)
-                    .map(|text| wrap(&format!("{text}."), "", "  ", screen::width())),
-            );
-            "muster adopt --yes --accept-outage"
-        }
-        Storage::Etcd(_) | Storage::External => "muster adopt --yes",
-    };
+    if crate::cli::watched::is_watched(ctx) {
+        return notes + "Muster watches this cluster. See: muster status\n";
+    }
+    let is_sqlite = matches!(found.storage, Storage::Sqlite);
+    if is_sqlite && let Ok(downtime) = sqlite::describe_downtime(paths) {
+        notes += &wrap(&format!("{downtime}."), "", "  ", screen::width());
+    }
+    let command = if is_sqlite { "muster adopt --yes --accept-outage" } else { "muster adopt --yes" };
     format!("{notes}To let Muster look after this cluster: {command}\n")
 }

@@ -72,17 +72,16 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
     paragraph!("Do not run the old installer, playbook or Terraform module on these machines again.");
     let is_private = |mode: &String| mode.trim_start_matches('0') == "600";
     let shares_kubeconfig = |flags: K3sFlags| !flags.values("write-kubeconfig-mode").iter().all(is_private);
-    for (text, names) in [
-        (
+    let with_shared_kubeconfig = list_nodes(&|node| K3sFlags::of(node).is_some_and(shares_kubeconfig));
+    if !with_shared_kubeconfig.is_empty() {
+        paragraph!(
             "/etc/rancher/k3s/k3s.yaml becomes private to root. For other users, run muster kubeconfig --user NAME, or \
-             set write-kubeconfig-group. This concerns",
-            list_nodes(&|node| K3sFlags::of(node).is_some_and(shares_kubeconfig)),
-        ),
-        ("These agents follow when you invite them", list_nodes(&lacks_muster)),
-    ] {
-        if !names.is_empty() {
-            paragraph!("{text}: {names}.");
-        }
+             set write-kubeconfig-group. This concerns: {with_shared_kubeconfig}."
+        );
+    }
+    let uninvited = list_nodes(&lacks_muster);
+    if !uninvited.is_empty() {
+        paragraph!("These agents follow when you invite them: {uninvited}.");
     }
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);

@@ -83,28 +83,8 @@ pub(super) fn undo(ctx: &Invocation, purges: bool) -> anyhow::Result<u8> {
         let status = ctx.status().ok().filter(|status| was_running && status.certificate.is_some());
         stop_installed(&*init, &["muster"]).await?;
         let http = Http::new();
-        let checks = async {
-            let record = match muster_sys::ledger::peek(&ctx.state_dir()) {
-                Ok(record) => Ok(record.unwrap_or_default()),
-                // Carry on with a damaged ledger (an `Err` in `record`) if the undo has begun, or if no k3s file has
-                // to be restored. Otherwise the checks fail.
-                Err(damage) if before.undoing || Originals::read(&paths).is_absent() => Err(damage),
-                Err(damage) => return Err(damage.into()),
-            };
-            let admitted = match &record {
-                Ok(record) if !before.undoing => {
-                    admit_undo(record, &compare_old_files(record, &paths).await)?
-                }
-                // The undo has passed this check before, or has nothing to restore. An empty record always passes.
-                _ => admit_undo(&Record::default(), &Known::Absent)?,
-            };
-            let handover = match record {
-                Ok(record) => plan_handover(&http, &paths, &record, status.as_ref()).await?,
-                Err(damage) => skip_handover(&damage.into()),
-            };
-            anyhow::Ok(CheckedUndo { admitted, handover })
-        };
-        let CheckedUndo { admitted, handover } = match checks.await {
+        let checked = check_undo(ctx, &http, &paths, &before, status.as_ref()).await;
+        let CheckedUndo { admitted, handover } = match checked {
             Ok(checked) => checked,
             Err(reason) => {
                 if was_running && !before.undoing {
@@ -129,23 +109,44 @@ struct CheckedUndo<'a> {
     handover: Option<Handover<'a>>,
 }
 
-async fn plan_handover<'a>(
+/// Checks that the undo is safe, and plans the handover of the Lease. Changes nothing.
+async fn check_undo<'a>(
+    ctx: &Invocation,
     http: &'a Http,
     paths: &Paths,
-    record: &Record,
+    before: &BeforeAdoption,
     status: Option<&Status>,
-) -> anyhow::Result<Option<Handover<'a>>> {
-    let others = other_servers(Some(record), status);
-    match Handover::plan(http, paths, &others).await {
-        Err(cause) if others.is_empty() => Ok(skip_handover(&cause)),
-        planned => planned.context("other servers may still run Muster, so k3s must work here first"),
-    }
+) -> anyhow::Result<CheckedUndo<'a>> {
+    // For an undo that has passed the check before, or has no k3s file to restore. An empty record always passes.
+    let admit_unchecked = || admit_undo(&Record::default(), &Known::Absent);
+    let record = match muster_sys::ledger::peek(&ctx.state_dir()) {
+        Ok(record) => record.unwrap_or_default(),
+        Err(damage) if before.undoing || Originals::read(paths).is_absent() => {
+            let admitted = admit_unchecked()?;
+            warn_of_skipped_handover(&damage.into());
+            return Ok(CheckedUndo { admitted, handover: None });
+        }
+        Err(damage) => return Err(damage.into()),
+    };
+    let admitted = if before.undoing {
+        admit_unchecked()?
+    } else {
+        admit_undo(&record, &compare_old_files(&record, paths).await)?
+    };
+
+    let others = other_servers(&record, status);
+    let handover = match Handover::plan(http, paths, &others).await {
+        Err(cause) if others.is_empty() => {
+            warn_of_skipped_handover(&cause);
+            None
+        }
+        planned => planned.context("other servers may still run Muster, so k3s must work here first")?,
+    };
+    Ok(CheckedUndo { admitted, handover })
 }
 
-/// Warns that the Lease cannot be handed over, and plans no handover.
-fn skip_handover<'a>(cause: &anyhow::Error) -> Option<Handover<'a>> {
+fn warn_of_skipped_handover(cause: &anyhow::Error) {
     eprintln!("The Lease kube-system/{FIRST_SERVER_LEASE} may still name this machine: {cause:#}");
-    None
 }
 
 /// Compares k3s's saved original files with the running k3s: are they for its role, and which flags have changed?
@@ -176,10 +177,9 @@ enum MusterState {
 }
 
 /// The other servers that have had Muster: those in the status, and those that the ledger remembers.
-fn other_servers(record: Option<&Record>, status: Option<&Status>) -> BTreeMap<String, MusterState> {
-    let remembered = record.into_iter().flat_map(|record| {
-        record.peers.values().filter(|peer| peer.voter || record.voters.contains_key(&peer.name))
-    });
+fn other_servers(record: &Record, status: Option<&Status>) -> BTreeMap<String, MusterState> {
+    let remembered =
+        record.peers.values().filter(|peer| peer.voter || record.voters.contains_key(&peer.name));
     let default_state = if status.is_some() { MusterState::Silent } else { MusterState::Unknown };
     let mut servers: BTreeMap<String, MusterState> =
         remembered.map(|peer| (peer.name.clone(), default_state)).collect();
@@ -192,16 +192,16 @@ fn other_servers(record: Option<&Record>, status: Option<&Status>) -> BTreeMap<S
     servers
 }
 
-/// The server that should get the Lease: one that may still have Muster, preferably a live one. A server whose Node
-/// is not Ready may only be powered off, and return with Muster.
+/// The server that should get the Lease: one that may still have Muster, preferably a live one. A silent server has
+/// no Muster any more if its Node is Ready or gone. Otherwise it may only be powered off, and return with Muster.
 async fn next_holder(
     others: &BTreeMap<String, MusterState>,
     is_node_ready: impl AsyncFn(&str) -> Known<bool>,
 ) -> Option<&str> {
     let mut others: Vec<_> = others.iter().collect();
-    others.sort_by_key(|(_, peer)| **peer);
-    for (name, peer) in others {
-        let is_muster_gone = *peer == MusterState::Silent
+    others.sort_by_key(|(_, state)| **state);
+    for (name, state) in others {
+        let is_muster_gone = *state == MusterState::Silent
             && matches!(is_node_ready(name).await, Known::Yes(true) | Known::Absent);
         if !is_muster_gone {
             return Some(name);
@@ -260,8 +260,11 @@ async fn remove_muster(
         Some(to_keep) => to_keep.put_aside(paths)?,
         None => Vec::new(),
     };
-    Originals::read(paths).into_result()?.map_or(Ok(()), |saved| saved.restore_all(paths))?;
-    [K3sRole::Server, K3sRole::Agent].into_iter().try_for_each(|role| service::remove_gate(paths, role))?;
+    if let Some(originals) = Originals::read(paths).into_result()? {
+        originals.restore_all(paths)?;
+    }
+    service::remove_gate(paths, K3sRole::Server)?;
+    service::remove_gate(paths, K3sRole::Agent)?;
     muster_k3s::data::damage::forget_password(paths)?;
     fs::remove(&muster_k3s::config::containerd::drop_in(paths))?;
     init.reload().await?;
@@ -287,11 +290,11 @@ async fn remove_muster(
     }
     init.reload().await?;
     // A state directory outside Muster's usual paths may be shared with other programs, so it is not deleted whole.
-    match list_muster_paths(paths).contains(&paths.state_dir) {
-        true => delete(std::slice::from_ref(&paths.state_dir), &kept)?,
-        false => ["ledger.json", "adopt.json"]
-            .iter()
-            .try_for_each(|name| fs::remove(&paths.state_dir.join(name)))?,
+    if list_muster_paths(paths).contains(&paths.state_dir) {
+        delete(std::slice::from_ref(&paths.state_dir), &kept)?;
+    } else {
+        fs::remove(&paths.state_dir.join("ledger.json"))?;
+        fs::remove(&paths.state_dir.join("adopt.json"))?;
     }
     fs::remove(&BEFORE.path(&paths.state_dir))?;
     if !preexisting.contains(&paths.muster) && paths.muster != Path::new(muster_k3s::PACKAGED_MUSTER) {
@@ -314,7 +317,7 @@ mod tests {
         let address = "10.0.0.2:7846".parse().unwrap();
         record.peers.insert(id(2), RememberedPeer { name: "node2".into(), address, voter: true });
         let holder = async |status: Option<&Status>, node: Known<bool>| {
-            let others = other_servers(Some(&record), status);
+            let others = other_servers(&record, status);
             next_holder(&others, async |_: &str| node.clone()).await.map(str::to_owned)
         };
         assert_eq!(holder(None, Known::Yes(true)).await.as_deref(), Some("node2"), "without a status");

@@ -18,9 +18,8 @@ fn render_command_table() -> String {
         let subcommands = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
         let subcommands: Vec<&str> = subcommands.map(Command::get_name).collect();
         // Only the first subcommand is written in full: `muster backup now`, `save`, `list`
-        let name = [&[command.get_name()][..], subcommands.get(..1).unwrap_or_default()].concat().join(" ");
-        let more: String = subcommands.iter().skip(1).map(|part| format!(", `{part}`")).collect();
-        let _ = writeln!(text, "| `muster {name}`{more} | {} |", summary.trim_end_matches('.'));
+        let names = format!("muster {} {}", command.get_name(), subcommands.join("`, `"));
+        let _ = writeln!(text, "| `{}` | {} |", names.trim_end(), summary.trim_end_matches('.'));
     }
     text
 }
@@ -56,14 +55,10 @@ fn render_grammar() -> String {
 fn collect<'a>(command: &'a Command, path: &str, into: &mut Vec<(String, &'a Command)>) {
     for subcommand in command.get_subcommands() {
         let path = format!("{path} {}", subcommand.get_name());
-        if subcommand.has_subcommands() {
-            if !subcommand.is_subcommand_required_set() {
-                into.push((path.clone(), subcommand));
-            }
-            collect(subcommand, &path, into);
-        } else {
-            into.push((path, subcommand));
+        if !subcommand.has_subcommands() || !subcommand.is_subcommand_required_set() {
+            into.push((path.clone(), subcommand));
         }
+        collect(subcommand, &path, into);
     }
 }
 

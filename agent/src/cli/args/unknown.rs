@@ -58,6 +58,11 @@ const ADVICE: [(&[&str], &str); 17] = [
     ),
 ];
 
+const FLAG_ADVICE: [(&str, &str); 2] = [
+    ("--kubeconfig", "From a workstation, use --ssh USER@MACHINE"),
+    ("--server", "To run it on another machine, use --ssh USER@MACHINE. The number of servers is --servers"),
+];
+
 /// The advice for the unknown command or flag in this error. `None` leaves clap's own message.
 pub(crate) fn find_advice(error: &Error) -> Option<String> {
     let read_context = |kind| match error.get(kind) {
@@ -67,29 +72,20 @@ pub(crate) fn find_advice(error: &Error) -> Option<String> {
     match error.kind() {
         ErrorKind::InvalidSubcommand => {
             let name = read_context(ContextKind::InvalidSubcommand)?;
-            let has_name =
-                |(names, _): &&(&[&str], &str)| names.contains(&name.to_ascii_lowercase().as_str());
-            let advice = match ADVICE.iter().find(has_name) {
-                Some((_, advice)) => (*advice).to_owned(),
-                None if error.get(ContextKind::SuggestedSubcommand).is_some() => return None,
-                None => format!("Did you mean muster {}?", find_similar_command(name)?),
-            };
-            Some(format!("there is no command {name}. {advice}"))
+            let lowercase = name.to_ascii_lowercase();
+            if let Some((_, advice)) = ADVICE.iter().find(|(names, _)| names.contains(&lowercase.as_str())) {
+                return Some(format!("there is no command {name}. {advice}"));
+            }
+            if error.get(ContextKind::SuggestedSubcommand).is_some() {
+                return None;
+            }
+            let similar = find_similar_command(name)?;
+            Some(format!("there is no command {name}. Did you mean muster {similar}?"))
         }
         ErrorKind::UnknownArgument => {
             let flag = read_context(ContextKind::InvalidArg)?;
-            if flag == "--kubeconfig" {
-                return Some(
-                    "this command does not take --kubeconfig. From a workstation, use --ssh USER@MACHINE"
-                        .to_owned(),
-                );
-            }
-            if flag == "--server" {
-                return Some(
-                    "this command does not take --server. To run it on another machine, use --ssh USER@MACHINE. \
-                     The number of servers is --servers"
-                        .to_owned(),
-                );
+            if let Some((_, advice)) = FLAG_ADVICE.iter().find(|(name, _)| *name == flag) {
+                return Some(format!("this command does not take {flag}. {advice}"));
             }
             let key = key_of_flag(flag)?;
             Some(format!("there is no flag {flag}. Set {key} in /etc/muster/muster.toml"))
@@ -100,12 +96,9 @@ pub(crate) fn find_advice(error: &Error) -> Option<String> {
 
 /// The command that differs from this word by one typo.
 fn find_similar_command(name: &str) -> Option<String> {
-    let is_one_typo_away =
-        |command: &&clap::Command| strsim::damerau_levenshtein(command.get_name(), name) == 1;
-    crate::cli::command()
-        .get_subcommands()
-        .find(is_one_typo_away)
-        .map(|command| command.get_name().to_owned())
+    let root = crate::cli::command();
+    let mut commands = root.get_subcommands().map(clap::Command::get_name);
+    commands.find(|command| strsim::damerau_levenshtein(command, name) == 1).map(str::to_owned)
 }
 
 #[cfg(test)]

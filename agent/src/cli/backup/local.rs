@@ -57,9 +57,8 @@ impl LocalBackup {
         if is_file_path(argument) {
             let header = read_backup_header(Path::new(argument))?;
             // The key depends on the cluster's name, and the file may be from a cluster of another name.
-            let key = Settings { cluster: header.cluster, ..settings.clone() }
-                .backup_key()
-                .context(WORKER_REFUSAL)?;
+            let settings_of_backup = Settings { cluster: header.cluster, ..settings.clone() };
+            let key = settings_of_backup.backup_key().context(WORKER_REFUSAL)?;
             return Ok(Self { backup_dir, path: argument.into(), id: header.id, key, _scratch: None });
         }
 
@@ -90,11 +89,10 @@ pub(super) fn locate_backup(
     let newest = status.as_ref().and_then(|status| status.backup.as_ref());
     let id = if argument == "latest" { find_latest(settings, newest)? } else { argument.to_owned() };
 
+    let (Some(status), Some(newest)) = (&status, newest) else { return Ok((id, Vec::new())) };
     // The machines with the newest backup usually have the older ones, too.
-    let holders = newest.map_or(&[][..], |newest| &newest.on);
-    let peers = status.iter().flat_map(|status| &status.peers);
-    let peers = peers.filter(|peer| peer.live && holders.contains(&peer.name));
-    Ok((id, peers.map(|peer| SocketAddr::new(peer.address, settings.gossip_port)).collect()))
+    let holders = status.peers.iter().filter(|peer| peer.live && newest.on.contains(&peer.name));
+    Ok((id, holders.map(|peer| SocketAddr::new(peer.address, settings.gossip_port)).collect()))
 }
 
 fn find_latest(settings: &Settings, in_status: Option<&StatusBackup>) -> anyhow::Result<String> {
@@ -121,6 +119,8 @@ fn choose_latest<'a>(
     in_status: Option<&'a StatusBackup>,
     local_backups: &'a [BackupHeader],
 ) -> Option<&'a str> {
+    // Both candidates are `(sequence number, name)`, so that `max` picks the newer. A backup that is also on this disk
+    // is ranked by its own header.
     let elsewhere = in_status.filter(|newest| local_backups.iter().all(|header| header.id != newest.id));
     let elsewhere = elsewhere.map(|newest| (newest.sequence.unwrap_or(newest.taken_unix), &*newest.id));
     let on_disk = local_backups.last().map(|header| (header.rank().sequence, &*header.id));

@@ -228,11 +228,6 @@ impl Drill<'_> {
         Ok(if passed { DONE } else { FAILED })
     }
 
-    fn mark_running(&mut self) -> anyhow::Result<()> {
-        self.record.outcome = DrillOutcome::Running;
-        Ok(self.record.save(&self.settings.state_dir)?)
-    }
-
     /// Takes the drill Lease (one drill at a time), causes the outage while a client uses the API, and reports.
     async fn run(&mut self, command: &DrillCommand, status: &Status) -> anyhow::Result<u8> {
         let paths = Paths::of(&self.settings);
@@ -253,18 +248,18 @@ impl Drill<'_> {
             client.end().await;
             return self.refuse(Blocker::new(Cause::Machine, cause));
         }
-        self.mark_running()?;
+        self.record.outcome = DrillOutcome::Running;
+        self.record.save(&self.settings.state_dir)?;
         let mut report = ClientReport::default();
-        let outcome = tokio::select! {
+        let mut outcome = tokio::select! {
             never = client.use_api(&mut report) => match never {},
             outcome = self.cause_outage(command, status, &mut signals) => outcome,
         };
-        let outcome = match (command, outcome) {
-            (DrillCommand::Quorum { seconds, .. }, Ok(true)) => {
-                Ok(self.verify_quorum_was_lost(&report, *seconds))
-            }
-            (_, outcome) => outcome,
-        };
+        if let DrillCommand::Quorum { seconds, .. } = command
+            && matches!(outcome, Ok(true))
+        {
+            outcome = Ok(self.verify_quorum_was_lost(&report, *seconds));
+        }
         self.record.client = Some(report);
         client.end().await;
         // End the outage, whatever went wrong before.
@@ -303,11 +298,13 @@ impl Drill<'_> {
         ensure!(!signals.arrive_within(BASELINE_PERIOD).await, "it was ended before anything stopped");
         let passed = match command {
             DrillCommand::Server { seconds, .. } => {
-                self.stop_k3s(DrillTarget::K3s, *seconds, signals).await?
+                self.stop_k3s(DrillTarget::K3s, *seconds, signals).await?;
+                true
             }
             DrillCommand::Quorum { seconds, .. } => {
                 tokio::time::sleep(START_DELAY).await;
-                self.stop_k3s(DrillTarget::Quorum, *seconds, signals).await?
+                self.stop_k3s(DrillTarget::Quorum, *seconds, signals).await?;
+                true
             }
             DrillCommand::Balancer { .. } => self.release_address(before, signals).await?,
             DrillCommand::Last => true,
@@ -331,7 +328,7 @@ impl Drill<'_> {
         target: DrillTarget,
         seconds: u64,
         signals: &mut Signals,
-    ) -> anyhow::Result<bool> {
+    ) -> anyhow::Result<()> {
         let timer = FallbackTimer::set(seconds).await;
         let outcome = self.hold_k3s(target, seconds, signals).await;
         timer.end().await;
@@ -344,7 +341,7 @@ impl Drill<'_> {
         target: DrillTarget,
         seconds: u64,
         signals: &mut Signals,
-    ) -> anyhow::Result<bool> {
+    ) -> anyhow::Result<()> {
         let hold = self.submit_hold(target, Duration::from_secs(seconds))?;
         let path = requests::path::<DrillRequest>(&self.settings.run_dir);
         let has_hold = || !fs::known_there(&path).is_absent();
@@ -361,7 +358,7 @@ impl Drill<'_> {
             self.was_interrupted = true;
             self.say("The drill was ended early.");
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Whether the quorum was lost: writes stalled for at least half of the outage. An interrupted drill passes.
@@ -387,6 +384,7 @@ impl Drill<'_> {
             successor = holder.filter(|holder| *holder != before.node.name);
             Ok(if successor.is_some() { State::Done } else { State::Running })
         };
+        // Whether the wait ends by a failover, a timeout or a signal, only `successor` decides the outcome.
         signals.run_until_signal(self.follow_step(FAILOVER_TIMEOUT, read_state)).await.transpose()?;
 
         if let Some(name) = &successor {
@@ -422,7 +420,8 @@ impl Drill<'_> {
         self.ctx.status()
     }
 
-    /// Waits until enough servers run the quorum drill. Each one adds its name to the holder field of the drill Lease.
+    /// Waits until enough servers run the quorum drill. Each one adds its name to the holder field of the drill Lease,
+    /// and the one that completes the number also sets `has_begun` there.
     async fn await_participants(
         &mut self,
         client: &mut DrillClient,
@@ -436,10 +435,11 @@ impl Drill<'_> {
         client.join(name, needed).await?;
         loop {
             let lease = client.read_lease().await?;
-            let participants =
-                lease.as_ref().and_then(|lease| DrillParticipants::read(lease.holder.as_deref()?));
-            let participants = participants.filter(|participants| participants.nodes.contains(name));
-            let mut participants = participants.context("another drill has taken the place of this one")?;
+            let holder = lease.as_ref().and_then(|lease| lease.holder.as_deref());
+            let mut participants = match holder.and_then(DrillParticipants::read) {
+                Some(participants) if participants.nodes.contains(name) => participants,
+                _ => bail!("another drill has taken the place of this one"),
+            };
             if participants.has_begun {
                 client.holder = participants.text();
                 return Ok(());
@@ -455,6 +455,7 @@ impl Drill<'_> {
             }
             let has_timed_out = clock::now() - began >= GATHER_TIMEOUT;
             if has_timed_out || signals.arrive_within(POLL_INTERVAL).await {
+                // Withdraw from the drill. The last server to withdraw frees the Lease.
                 participants.nodes.remove(name);
                 let holder = if participants.nodes.is_empty() { String::new() } else { participants.text() };
                 let _ = client.write(lease.as_ref(), &holder).await;
@@ -488,7 +489,7 @@ impl FallbackTimer {
         Self(format!("{unit}.timer"))
     }
 
-    /// Cancels the timer once k3s runs again.
+    /// Cancels the timer, unless k3s is still stopped and may need it.
     async fn end(self) {
         if !is_k3s_stopped().await {
             let _ = exec::run("systemctl", &["stop", &self.0], SYSTEMD_TIMEOUT).await;

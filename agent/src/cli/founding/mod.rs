@@ -5,15 +5,17 @@ pub(super) mod open;
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use muster_client::cli::context::Invocation;
 use muster_client::cli::order::{Follow, Wait, follow_order, reserve_stdout};
 use muster_client::cli::{DONE, FAILED, print_json, read_ledger_in, status};
 use muster_core::decide::AnnulRequest;
 use muster_core::decide::founding::annul::Objectors;
+use muster_core::founding::Ballot;
 use muster_core::order::check::own;
 use muster_core::order::recover::read_annulment;
 
+use crate::engine::permission::request_founding;
 use crate::engine::requests;
 
 /// Prints what this machine's ledger says about the founding.
@@ -38,12 +40,9 @@ pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
         }
         None => println!("certificate: none known"),
     }
-    let describe_attempt =
-        |ballot: &muster_core::founding::Ballot| format!("{} of {}", ballot.counter, ballot.node.short());
-    println!(
-        "agreed to attempt: {}",
-        record.register.promised.as_ref().map_or_else(|| "none".to_owned(), describe_attempt)
-    );
+    let describe_attempt = |ballot: &Ballot| format!("{} of {}", ballot.counter, ballot.node.short());
+    let promised = record.register.promised.as_ref().map(describe_attempt);
+    println!("agreed to attempt: {}", promised.as_deref().unwrap_or("none"));
     match &record.register.accepted {
         Some(vote) => {
             let attempt = describe_attempt(&vote.ballot);
@@ -93,17 +92,13 @@ pub(super) fn annul(
     }
     let destroyed: BTreeSet<String> = destroyed.into_iter().collect();
     let status = ctx.status();
-    let objectors = match own::list_annulment_objectors(
-        &record,
-        status.as_ref().ok().and_then(status::current),
-        &destroyed,
-    ) {
+    let current_status = status.as_ref().ok().and_then(status::current);
+    let objectors = match own::list_annulment_objectors(&record, current_status, &destroyed) {
         Ok(objectors) => objectors,
-        Err(refusal) => {
-            // If the status could not be read, that error is shown as the cause.
-            status.context(refusal)?;
-            bail!(refusal)
-        }
+        Err(refusal) => match status {
+            Err(cause) => return Err(cause.context(refusal)),
+            Ok(_) => bail!(refusal),
+        },
     };
     if let Some(objectors) = objectors.as_ref().filter(|objectors| !objectors.is_nobody()) {
         println!("Refused: {objectors}.");
@@ -125,7 +120,7 @@ pub(super) fn annul(
     }
     // A token may create a cluster only for a limited time, so permit the next era's cluster explicitly.
     let run_dir = ctx.run_dir();
-    crate::engine::permission::request_founding(&run_dir, record.era.saturating_add(1), reason.trim(), None)?;
+    request_founding(&run_dir, record.era.saturating_add(1), reason.trim(), /* restore */ None)?;
     let request = AnnulRequest { era: record.era, reason: reason.trim().to_owned(), destroyed };
     requests::submit(&state_dir, &request)?;
 

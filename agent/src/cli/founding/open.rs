@@ -52,9 +52,11 @@ fn find_founder_in_database(settings: &Settings) -> anyhow::Result<Option<String
     let token = Passwords::of(settings).server;
     let own_name = node_name(settings).ok();
     let contents = runtime()?.block_on(muster_database::inspect(&database, token.expose())).into_result()?;
-    let founder =
-        contents.filter(|contents| contents.keys != Keys::Saved).and_then(|contents| contents.founder);
-    Ok(founder.map(|founder| founder.name).filter(|name| Some(name) != own_name.as_ref()))
+    let Some(contents) = contents else { return Ok(None) };
+    if contents.keys == Keys::Saved {
+        return Ok(None);
+    }
+    Ok(contents.founder.map(|founder| founder.name).filter(|name| Some(name) != own_name.as_ref()))
 }
 
 pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool, wait: Wait) -> anyhow::Result<u8> {
@@ -78,28 +80,27 @@ pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool, wait: Wait) -> any
     if let Some(obstacle) = &obstacle {
         println!("{}", obstacle.detail);
     }
-    if !yes && let Some(name) = &founder {
-        println!(
-            "This would allow another machine to take its place, for the next {minutes} minutes, while {name} is silent."
-        );
-        println!(
-            "First try to start {name}: it then continues. Allow another cluster only if that machine is destroyed."
-        );
-        println!("Nothing was changed. To allow it, add --yes.");
-        return Ok(FAILED);
-    }
     if !yes {
-        println!(
-            "This would allow these machines to create a new, empty cluster in the next {minutes} minutes."
-        );
-        println!(
-            "First try to power on a server of the old cluster: this machine then joins it, and nothing is \
-             lost. Continue only if all of them are destroyed. If one returns later, there are two clusters."
-        );
+        if let Some(name) = &founder {
+            println!(
+                "This would allow another machine to take its place, for the next {minutes} minutes, while {name} is silent."
+            );
+            println!(
+                "First try to start {name}: it then continues. Allow another cluster only if that machine is destroyed."
+            );
+        } else {
+            println!(
+                "This would allow these machines to create a new, empty cluster in the next {minutes} minutes."
+            );
+            println!(
+                "First try to power on a server of the old cluster: this machine then joins it, and nothing is \
+                 lost. Continue only if all of them are destroyed. If one returns later, there are two clusters."
+            );
+        }
         println!("Nothing was changed. To allow it, add --yes.");
         return Ok(FAILED);
     }
-    request_founding(&settings.run_dir, record.era, reason.trim(), None)?;
+    request_founding(&settings.run_dir, record.era, reason.trim(), /* restore */ None)?;
     println!(
         "These machines can create one cluster in the next {minutes} minutes. Run this command on one machine only."
     );

@@ -152,10 +152,11 @@ fn check(
     }
 
     let record = ledger::peek(&machine_ctx.state_dir())?;
-    let is_same_cluster = record.as_ref().is_some_and(|record| knows_cluster_of(record, &header));
-    // The ledger is another cluster's if it has another birth certificate, or, lacking one, another cluster name.
-    let is_of_other_cluster = |record: &&Record| record.certificate.is_some() || record.cluster != cluster;
-    let other_record = if is_same_cluster { None } else { record.as_ref().filter(is_of_other_cluster) };
+    // Without a birth certificate, only the cluster's name can show that the ledger is another cluster's.
+    let other_record = record.as_ref().filter(|record| match &record.certificate {
+        Some(certificate) => certificate.ca_hash != header.ca,
+        None => record.cluster != cluster,
+    });
     match other_record {
         Some(record) if record.data != Data::None => {
             let status = read_current_status(machine_ctx)
@@ -171,7 +172,7 @@ fn check(
     }
 
     let setup = Setup::plan(machine_ctx, &backup, token)?;
-    let is_set_up = is_same_cluster && record.as_ref().is_some_and(Record::is_member);
+    let is_set_up = record.as_ref().is_some_and(|own| knows_cluster_of(own, &header) && own.is_member());
     Ok(Preparation { replaces_cluster: other_record.is_some(), setup: (!is_set_up).then_some(setup), header })
 }
 
@@ -247,7 +248,8 @@ fn order_restore(
     let settings = ctx.settings()?;
     let (restore, next_era) = consult_store(&settings, header)?;
     let last_heard_era = status.node.last_heard_era.unwrap_or_default();
-    let era = ctx.read_ledger()?.era.max(header.era).max(last_heard_era).saturating_add(1).max(next_era);
+    let highest_known_era = ctx.read_ledger()?.era.max(header.era).max(last_heard_era);
+    let era = highest_known_era.saturating_add(1).max(next_era);
 
     let backup_dir = BackupDir::new(&settings.state_dir);
     let scratch = backup_dir.scratch_dir()?;
@@ -258,14 +260,17 @@ fn order_restore(
     request_founding(&settings.run_dir, era, &format!("back to backup {}", header.id), Some(restore))?;
     let has_begun =
         wait_until(LONE_REQUEST_LIFETIME, || ctx.read_ledger().is_ok_and(|record| record.era >= era))?;
-    ensure!(
-        has_begun || find_retired_token(&ctx.status()?).is_none(),
-        "the token was rotated after this backup, and a server with the new token still runs, so nothing was \
-         restored. To go back to the backup, run this command on that server. If it was destroyed just now, run \
-         systemctl restart muster here, and then this command again"
-    );
-    ensure!(has_begun, "Muster has not begun the restore. See muster why, then run this command again");
-    Ok(era)
+    if has_begun {
+        return Ok(era);
+    }
+    if find_retired_token(&ctx.status()?).is_some() {
+        bail!(
+            "the token was rotated after this backup, and a server with the new token still runs, so nothing was \
+             restored. To go back to the backup, run this command on that server. If it was destroyed just now, run \
+             systemctl restart muster here, and then this command again"
+        );
+    }
+    bail!("Muster has not begun the restore. See muster why, then run this command again")
 }
 
 /// Returns the restore order, and the first era that the store knows to be unused (0 without a store).

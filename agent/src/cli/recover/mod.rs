@@ -56,8 +56,8 @@ pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8>
     if args.yes {
         reserve_stdout(ctx);
     }
-    // If the cluster has a quorum, `--destroyed` only needs to free the pods of the destroyed machines. Otherwise
-    // `free_pods` returns `None`.
+    // If the cluster has a quorum, `--destroyed` only needs to free the pods of the destroyed machines. Without a
+    // quorum, `free_pods` returns `None`, and a full recovery follows.
     let only_names_destroyed = !args.destroyed.is_empty() && args.survivor.is_none() && !args.may_return;
     if only_names_destroyed && let Some(code) = destroyed::free_pods(ctx, &args)? {
         return Ok(code);
@@ -105,11 +105,15 @@ fn recover_here(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<u8> {
         );
     }
     let (paths, _) = ctx.local_k3s();
-    print_evidence(&status, &paths);
+    print_voters(&status);
+    print_local_data(&paths);
     rebuild_etcd(ctx, args, &record, status)
 }
 
-/// Prints how Muster's service judges the recovery. If confirmed, asks it to make this server the survivor.
+/// Prints the service's preview of the recovery. If confirmed, asks the service to make this server the survivor.
+///
+/// The checks here only refuse early: the service checks admission and the lost quorum itself before it resets etcd.
+/// So the request is also submitted if the status has no preview, as when the service could not start up.
 fn rebuild_etcd(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: Status) -> anyhow::Result<u8> {
     let own_name = &status.node.name;
     let voters = &status.k3s.voters;
@@ -117,30 +121,35 @@ fn rebuild_etcd(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: S
     if let Some(non_voter) = destroyed.iter().find(|name| !voters.contains_key(*name)) {
         bail!("--destroyed {non_voter}: the voters are {}", join_names(voters));
     }
-    let preview = status.against.as_ref().and_then(|objections| objections.recovery.clone());
+
+    let preview = status.against.as_ref().and_then(|judgement| judgement.recovery.as_ref());
     if disputes_recovery_as_voter(&status) {
+        // This server still has a quorum, so the request only voids another server's recovery. That stops no k3s and
+        // moves no data, and the service accepts it without admission.
         paragraph!(
             "\nAnother cluster claims to be this one: see muster why. The cluster that serves here stays as \
              it is, and earlier recoveries are void. No data is moved, here or elsewhere."
         );
-    } else if let Some(preview) = &preview {
+    } else if let Some(preview) = preview {
         require_admission(&status, Operation::Recover)?;
-        if let Some(reason) = preview.against(&destroyed, args.may_return) {
-            println!("\nNothing was changed: {reason}.");
+        if let Some(obstacle) = preview.against(&destroyed, args.may_return) {
+            println!("\nNothing was changed: {obstacle}.");
             return Ok(FAILED);
         }
         print_plan(preview, voters.len(), &destroyed);
     }
-    match &args.survivor {
-        Some(name) if name != own_name => {
-            bail!("--survivor {name}: this machine is {own_name}; run it there")
-        }
-        Some(_) if args.yes => {}
-        _ => {
-            println!("\nNothing was done. To do it: {}", confirming_command(own_name, args));
-            return Ok(FAILED);
-        }
+
+    if let Some(survivor) = &args.survivor
+        && survivor != own_name
+    {
+        bail!("--survivor {survivor}: this machine is {own_name}; run it there");
     }
+    let is_confirmed = args.survivor.is_some() && args.yes;
+    if !is_confirmed {
+        println!("\nNothing was done. To do it: {}", confirming_command(own_name, args));
+        return Ok(FAILED);
+    }
+
     let request = RecoverRequest {
         after: recovery_number(record.recovery.as_ref()),
         survivor: own_name.clone(),
@@ -169,8 +178,8 @@ fn follow_recovery(ctx: &Invocation, args: &RecoverArgs, after: u64) -> anyhow::
 }
 
 fn confirming_command(survivor: &str, args: &RecoverArgs) -> String {
-    let destroyed = args.destroyed.join(",");
-    let destroyed = if args.destroyed.is_empty() { destroyed } else { format!(" --destroyed {destroyed}") };
+    let names = args.destroyed.join(",");
+    let destroyed = if args.destroyed.is_empty() { String::new() } else { format!(" --destroyed {names}") };
     let may_return = if args.may_return { " --although-they-may-return" } else { "" };
     format!("muster recover --survivor {survivor}{destroyed}{may_return} --yes")
 }
@@ -210,13 +219,10 @@ fn join_names(voters: &BTreeMap<String, IpAddr>) -> String {
     voters.keys().map(String::as_str).collect::<Vec<_>>().join(", ")
 }
 
-/// Prints what the operator needs to choose the survivor: the state of each voter, and this server's etcd data.
-fn print_evidence(status: &Status, paths: &Paths) {
-    paragraph!(
-        "Voters last listed here: {}; {} of them are needed for any write.",
-        status.k3s.voters.len(),
-        majority(status.k3s.voters.len())
-    );
+/// Prints the state of each voter, which the operator needs to choose the survivor.
+fn print_voters(status: &Status) {
+    let count = status.k3s.voters.len();
+    paragraph!("Voters last listed here: {count}; {} of them are needed for any write.", majority(count));
     for (name, address) in &status.k3s.voters {
         // Several gossip identities may share a name. Prefer a live one, then one that was heard at all.
         let namesakes = status.peers.iter().filter(|peer| peer.name == *name);
@@ -226,11 +232,8 @@ fn print_evidence(status: &Status, paths: &Paths) {
                 format!("this machine; its member votes: {}", yes_or_no(status.k3s.voter, "unknown"))
             }
             Some(peer) if peer.live && peer.role == Role::Server => {
-                format!(
-                    "live; its member votes: {}; it says {:?}",
-                    yes_or_no(peer.voter, "unknown"),
-                    peer.why
-                )
+                let votes = yes_or_no(peer.voter, "unknown");
+                format!("live; its member votes: {votes}; it says {:?}", peer.why)
             }
             Some(peer) if peer.live => "live, but no longer a server".to_owned(),
             Some(peer) => match peer.silent_seconds {
@@ -241,11 +244,15 @@ fn print_evidence(status: &Status, paths: &Paths) {
         };
         println!("  {name:<20} {address:<16} {description}");
     }
+}
+
+/// Prints how recent this server's etcd data and its newest snapshot are, for comparison with other servers.
+fn print_local_data(paths: &Paths) {
     let db = paths.data_dir.join("server/db");
-    let wal = newest_file(&db.join("etcd/member/wal"));
+    let newest_log_file = newest_file(&db.join("etcd/member/wal"));
     let size =
         fs::known_metadata(&db.join("etcd/member/snap/db")).map(|data| data.len()).assume_absent(ONLY_SHOWN);
-    match (&wal, size) {
+    match (newest_log_file, size) {
         (Some((_, age)), Some(size)) => {
             let end = match wal::read_log_end(&db.join("etcd/member/wal")) {
                 Known::Yes(end) => format!("ends with {end}"),
@@ -294,10 +301,8 @@ pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool, wait: Wait) -> anyho
         bail!("no certificate is known here: this machine is in no cluster; see muster why")
     };
     let Some(peer) = await_live_peer(ctx, status, into)? else {
-        bail!(
-            "{into} has not answered for {} s. To see which machines answer: muster status",
-            PEER_TIMEOUT.as_secs()
-        )
+        let seconds = PEER_TIMEOUT.as_secs();
+        bail!("{into} has not answered for {seconds} s. To see which machines answer: muster status")
     };
     println!(
         "This machine belongs to cluster {}, CA {}.",
@@ -307,10 +312,8 @@ pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool, wait: Wait) -> anyho
     if record.is_member_server() {
         println!("Members of its side, as last listed here: {}.", join_names(&record.voters));
         let (paths, loopback) = ctx.local_k3s();
-        println!(
-            "What its side has, and the other may not have: {}.",
-            runtime()?.block_on(count_objects(&paths, loopback))
-        );
+        let objects = runtime()?.block_on(count_objects(&paths, loopback));
+        println!("What its side has, and the other may not have: {objects}.");
     }
     paragraph!(
         "{} at {} stays; its role: {:?}, its member votes: {}.",
@@ -359,10 +362,8 @@ fn await_live_peer(ctx: &Invocation, mut status: Status, into: &str) -> anyhow::
             return Ok(None);
         }
         if waited < POLL_INTERVAL {
-            paragraph!(
-                "{into} is not live in gossip yet. Waiting for it, {} s at most.",
-                PEER_TIMEOUT.as_secs()
-            );
+            let seconds = PEER_TIMEOUT.as_secs();
+            paragraph!("{into} is not live in gossip yet. Waiting for it, {seconds} s at most.");
         }
         // The sleep is created inside the async block, because creating it outside a runtime panics.
         runtime.block_on(async { tokio::time::sleep(POLL_INTERVAL).await });

@@ -62,10 +62,8 @@ async fn check_emptiness(ctx: &Invocation) -> anyhow::Result<()> {
     let api = api.required("this machine is not its server")?;
 
     for (kind, path, initial_count) in INITIAL_OBJECT_COUNTS {
-        ensure!(
-            api.count(path).await.required("its API does not answer")? <= initial_count,
-            "somebody has added {kind}"
-        );
+        let count = api.count(path).await.required("its API does not answer")?;
+        ensure!(count <= initial_count, "somebody has added {kind}");
     }
     Ok(())
 }

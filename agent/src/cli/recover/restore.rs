@@ -82,6 +82,7 @@ pub(super) fn roll_back_cluster(
         println!("\nNothing was done. To do it: muster recover --from {} --yes", header.id);
         return Ok(FAILED);
     }
+
     // k3s encrypts its bootstrap data with the server password. During a rotation this server may switch passwords
     // before the restore begins, so the data is encrypted for both the current and the newest one.
     let rekey = |entries| {
@@ -98,6 +99,7 @@ pub(super) fn roll_back_cluster(
     let is_left_out =
         |key: &[u8]| predates_loss && snapshot::is_stale_machine_key(key, |name| lost_servers.contains(name));
     snapshot::prepare(&source, &snapshot_path(&paths, &header.id), &is_left_out, &rekey)?;
+
     let request = RecoverRequest {
         after: recovery_number(record.recovery.as_ref()),
         survivor: own_name.clone(),
@@ -148,14 +150,14 @@ pub(super) fn after_total_loss(
             return restore_alone(id);
         }
         Ok(contents) => contents,
+        // A named backup may also be a file, or on a machine, so it does not need the store.
         Err(_) if requested_id.is_some() => return restore_alone(id),
         Err(cause) => bail!(
             "{cause:#}. To restore without the bucket, pass a saved file, or a name from muster backup list"
         ),
     };
-    let latest = contents.find_latest();
     if requested_id.is_none()
-        && let Err(ambiguity) = &latest
+        && let Err(ambiguity) = contents.find_latest()
     {
         bail!("{ambiguity}. Nothing was done");
     }
@@ -167,53 +169,21 @@ pub(super) fn after_total_loss(
         .iter()
         .filter(|backup| !contents.is_given_up(backup.rank(), &backup.cluster, backup.version));
     let newest = contents.lineage.iter().chain(unstored_in_lineage).max_by_key(|backup| backup.rank());
-    let found = if requested_id.is_some() {
-        contents.list_all().chain(&unstored).find(|backup| backup.id == id)
+    let header = if requested_id.is_some() {
+        let named = contents.list_all().chain(&unstored).find(|backup| backup.id == id);
+        let Some(named) = named else { return restore_alone(id) };
+        named
     } else {
-        newest
+        newest.with_context(|| explain_empty_lineage(&contents))?
     };
-    if found.is_none() && requested_id.is_some() {
-        return restore_alone(id);
-    }
-    let header = found.with_context(|| match contents.foreign.last() {
-        Some(other) => format!(
-            "the cluster that ran last has no backup. To restore another one: muster recover --from {}",
-            other.id
-        ),
-        None => "there is no such backup of this cluster in the bucket: see muster backup list".to_owned(),
-    })?;
     // A surviving agent restores alone, because it would otherwise wait for new machines that may never come.
     if record.is_member() || record.restores_alone() {
         return restore_alone(&header.id);
     }
-    paragraph!(
-        "Backup {} of cluster {}: made {} ago.",
-        header.id,
-        settings.cluster,
-        format_age(header.taken_unix)
-    );
-    if let Some(newer) = newest.filter(|newest| newest.id != header.id) {
-        println!("There is a newer one: {}.", newer.id);
-    }
-    if let Err(ambiguity) = &latest {
-        paragraph!("Note that {ambiguity}");
-    }
-    if let Some(other) = contents.foreign.iter().rfind(|other| other.ca != header.ca) {
-        paragraph!(
-            "The bucket also has backups of another cluster with this name. Its last one is {}.",
-            other.id
-        );
-    }
-    if let Some(damaged) = contents.unreadable.last().filter(|damaged| **damaged > header.id) {
-        println!("A later one is damaged: {damaged}.");
-    }
-    let restorer = contents.restorer.clone();
-    if let Some(restorer) = &restorer {
-        paragraph!(
-            "{} restored this cluster before. Continue only if that machine is destroyed, too.",
-            restorer.name
-        );
-    }
+
+    let age = format_age(header.taken_unix);
+    paragraph!("Backup {} of cluster {}: made {age} ago.", header.id, settings.cluster);
+    print_caveats(&contents, header, newest);
     volumes::fetch_and_print(ctx, &settings, &header.id);
     volumes::print_loss_with_machines();
     println!("The waiting machines restore the cluster from it, and join one at a time.");
@@ -233,11 +203,12 @@ pub(super) fn after_total_loss(
         println!("\nNothing was done. To do it: muster recover --from {} --yes", header.id);
         return Ok(FAILED);
     }
+
     // If the old cluster still writes its heartbeat, the restored one is only a copy.
     let is_copy = is_copy(&store, recent_heartbeat)?;
     let restore = OrderedRestore {
         backup: header.id.clone(),
-        replaces: restorer.map(|restorer| restorer.node),
+        replaces: contents.restorer.as_ref().map(|restorer| restorer.node.clone()),
         is_copy,
         is_alone: false,
     };
@@ -251,4 +222,37 @@ pub(super) fn after_total_loss(
         REQUEST_LIFETIME.as_secs() / 60
     );
     follow_founding(ctx, OrderKind::Recover, era, args.wait)
+}
+
+fn explain_empty_lineage(contents: &StoreContents) -> String {
+    match contents.foreign.last() {
+        Some(other) => format!(
+            "the cluster that ran last has no backup. To restore another one: muster recover --from {}",
+            other.id
+        ),
+        None => "there is no such backup of this cluster in the bucket: see muster backup list".to_owned(),
+    }
+}
+
+/// Prints whatever in the store suggests that `chosen` is the wrong backup, or that a restore has already happened.
+fn print_caveats(contents: &StoreContents, chosen: &BackupInfo, newest: Option<&BackupInfo>) {
+    if let Some(newer) = newest.filter(|newest| newest.id != chosen.id) {
+        println!("There is a newer one: {}.", newer.id);
+    }
+    if let Err(ambiguity) = contents.find_latest() {
+        paragraph!("Note that {ambiguity}");
+    }
+    if let Some(other) = contents.foreign.iter().rfind(|other| other.ca != chosen.ca) {
+        paragraph!(
+            "The bucket also has backups of another cluster with this name. Its last one is {}.",
+            other.id
+        );
+    }
+    if let Some(damaged) = contents.unreadable.last().filter(|damaged| **damaged > chosen.id) {
+        println!("A later one is damaged: {damaged}.");
+    }
+    if let Some(restorer) = &contents.restorer {
+        let name = &restorer.name;
+        paragraph!("{name} restored this cluster before. Continue only if that machine is destroyed, too.");
+    }
 }

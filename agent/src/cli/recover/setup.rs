@@ -168,15 +168,15 @@ impl Setup {
         // The cluster's networks must not change. If the backup has no record of them, `record_keys` reads them from
         // k3s's configuration in the backup, which has them no matter where they were set.
         let mut permanent = Permanent::read(backup.root, &backup.header.ca);
-        let pod_cidrs_to_check: &[String] = &[];
-        permanent.record_keys(&Paths::under(backup.root), pod_cidrs_to_check);
+        permanent.record_keys(&Paths::under(backup.root), /* pod_cidrs */ &[]);
         let backup_values = permanent.into_keys().unwrap_or_default();
+        let has_backup_values = !backup_values.is_empty();
         for (flag, local_value) in settings_here.k3s.shared_flags() {
             let key = format!("k3s.{flag}");
             let backup_value = backup_values.get(flag).map_or("", String::as_str);
             // Empty means unknown, except for `cluster-dns`, where it can mean that k3s chose the address.
-            let is_known = !backup_value.is_empty() || (flag == "cluster-dns" && !backup_values.is_empty());
-            if backup_value != local_value && is_known {
+            let is_known = !backup_value.is_empty() || (has_backup_values && flag == "cluster-dns");
+            if is_known && backup_value != local_value {
                 ensure!(
                     !is_set_here(&key),
                     "{key} is {local_value:?} here, and {backup_value:?} in the backup. Remove it here"
@@ -236,10 +236,8 @@ impl Setup {
     pub(super) fn show(&self) {
         println!("Muster runs here as a service, with the name and the token of that cluster.");
         if !self.values.is_empty() {
-            paragraph!(
-                "Settings from the backup: {}.",
-                Vec::from_iter(self.values.keys().cloned()).join(", ")
-            );
+            let keys = Vec::from_iter(self.values.keys().cloned()).join(", ");
+            paragraph!("Settings from the backup: {keys}.");
         }
         for file in self.files.keys() {
             println!("From the backup: {}", file.display());

@@ -62,10 +62,8 @@ pub(crate) fn discarded(ctx: &Invocation, args: DiscardedArgs) -> anyhow::Result
             println!("{}", directory.path.display());
         }
         let bytes = to_delete.iter().map(|directory| directory.bytes).sum();
-        println!(
-            "This would delete {} for good. Nothing was removed. To do it, add --yes.",
-            describe_totals(to_delete.len(), bytes)
-        );
+        let totals = describe_totals(to_delete.len(), bytes);
+        println!("This would delete {totals} for good. Nothing was removed. To do it, add --yes.");
         return Ok(FAILED);
     }
     delete_directories(&to_delete, admitted)?;
@@ -77,11 +75,8 @@ fn delete_directories(to_delete: &[&DiscardedDir], _: Admitted<to::DeleteDiscard
     let mounts = required(Mounts::now(), "the kernel lists no file systems")?;
     for directory in to_delete {
         if let Some(mount) = find_mount_in(&mounts, &directory.path) {
-            bail!(
-                "{} is mounted: unmount it first. {} was not removed",
-                mount.display(),
-                directory.path.display()
-            );
+            let path = directory.path.display();
+            bail!("{} is mounted: unmount it first. {path} was not removed", mount.display());
         }
         fs::remove_tree(&directory.path)?;
         println!("removed {}", directory.path.display());
@@ -94,10 +89,8 @@ fn show(directories: &[DiscardedDir]) {
         let newest = if directory.newest { "  (the newest)" } else { "" };
         println!("{:>8} MiB  {}{newest}", directory.bytes.div_ceil(1 << 20), directory.path.display());
     }
-    println!(
-        "{}",
-        describe_totals(directories.len(), directories.iter().map(|directory| directory.bytes).sum())
-    );
+    let bytes = directories.iter().map(|directory| directory.bytes).sum();
+    println!("{}", describe_totals(directories.len(), bytes));
 }
 
 /// Whether this machine is a ready member of its cluster. Unknown if the status is stale.

@@ -104,18 +104,17 @@ pub(crate) fn leave(
             // A machine can leave even with broken settings.
             let has_external_database =
                 ctx.load().is_ok_and(|loaded| loaded.settings.k3s.datastore.is_some());
-            match record.voters.len().saturating_sub(1) {
-                _ if has_external_database => {
-                    println!("This machine is a server.");
-                    println!("It is drained, its Node is removed, then k3s is stopped here.");
-                    println!("It stays if there is no other server. To see that: muster why.");
-                }
-                0 => println!("This machine is the only server. It stays until another server has joined."),
-                others => {
-                    println!("This machine is one of {} servers; {others} would be left.", others + 1);
-                    println!("It is drained, its etcd member is removed, then k3s is stopped here.");
-                    println!("It stays if the cluster would lose its quorum. To see that: muster why.");
-                }
+            let servers = record.voters.len();
+            if has_external_database {
+                println!("This machine is a server.");
+                println!("It is drained, its Node is removed, then k3s is stopped here.");
+                println!("It stays if there is no other server. To see that: muster why.");
+            } else if servers <= 1 {
+                println!("This machine is the only server. It stays until another server has joined.");
+            } else {
+                println!("This machine is one of {servers} servers; {} would be left.", servers - 1);
+                println!("It is drained, its etcd member is removed, then k3s is stopped here.");
+                println!("It stays if the cluster would lose its quorum. To see that: muster why.");
             }
         }
         Data::Member { .. } => {
@@ -148,14 +147,11 @@ pub(crate) fn order_to_leave(
     follow: Follow,
 ) -> anyhow::Result<Answer> {
     let mut order = LeaveOrder::new(request);
-    submit_and_follow(
-        ctx,
-        follow,
-        || requests::submit(&ctx.state_dir(), request),
-        |status| order.read_here(status),
-    )
+    let submit = || requests::submit(&ctx.state_dir(), request);
+    submit_and_follow(ctx, follow, submit, |status| order.read_here(status))
 }
 
+/// Lists the local volumes here. `fate` completes the sentence "These local volumes ...".
 pub(crate) fn print_local_volumes(data_dir: &Path, fate: &str) {
     let directory = data_dir.join(VOLUMES);
     match fs::known_names(&directory) {

@@ -58,11 +58,13 @@ fn founds_alone(settings: &Settings) -> Option<String> {
         && settings.role != WantedRole::Agent
         && settings.k3s.datastore.is_none()
         && !lists_other_founder;
+    if !is_alone {
+        return None;
+    }
     // Muster loads a token that it has generated only while the machine is alone, so a join must name that file.
     let token_file = settings.state_dir.join("token");
     let has_token = fs::known_there(&token_file).assume_absent("the advice then omits the flag").is_some();
-    is_alone
-        .then(|| if has_token { format!(" --token-file {}", token_file.display()) } else { String::new() })
+    Some(if has_token { format!(" --token-file {}", token_file.display()) } else { String::new() })
 }
 
 /// The renames that a reset performs: k3s's database first, and Muster's state files into `before-reset-N` last.
@@ -129,8 +131,7 @@ pub(crate) async fn reset(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u
 pub(crate) async fn give_up_cluster(ctx: &Invocation, paths: &Paths) -> anyhow::Result<()> {
     let mounts = required(Mounts::now(), "the kernel lists no file systems")?;
     let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
-    let gives_up_cluster = true;
-    let check = WipeCheck::new(ctx, paths, None, gives_up_cluster);
+    let check = WipeCheck::new(ctx, paths, /* password */ None, /* gives_up_cluster */ true);
     check.run(Wipe::Reset).await?;
 
     init.stop("muster", STOP_TIMEOUT).await?;

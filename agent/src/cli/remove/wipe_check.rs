@@ -86,10 +86,9 @@ impl WipeCheck {
         let ca = disk.ca.yes().cloned().or(ca_in_token).or_else(ca_in_ledger);
         let password = token.map(|token| TokenFile::password(&token)).or_else(|| self.password.clone());
 
+        let joined_server = config.yes().and_then(|config| config.server.as_deref());
         let mut servers = self.known_servers.borrow().clone();
-        servers.extend(
-            config.yes().and_then(|config| url_host(config.server.as_deref()?).parse::<IpAddr>().ok()),
-        );
+        servers.extend(joined_server.and_then(|url| url_host(url).parse::<IpAddr>().ok()));
         if let Some(record) = &record {
             servers.extend(record.voters.values());
             servers.extend(record.peers.values().filter(|peer| peer.voter).map(|peer| peer.address.ip()));
@@ -191,27 +190,15 @@ async fn poll(
             facts.servers.insert(address);
             nodes = answer.nodes.yes().cloned().or(nodes);
             let Known::Yes(members) = answer.members else { continue };
-            let address_of = |member: &ListedMember| {
-                member.peer_urls.iter().find_map(|url| url_host(url).parse::<IpAddr>().ok())
-            };
-            let voters = || members.iter().filter(|member| !member.is_learner);
-            // A server counts as voting only if it lists itself as a voter.
-            facts.voting_servers.extend(voters().filter_map(address_of).filter(|voter| *voter == address));
-            facts.voter_lists.insert(voters().map(|member| member.name.clone()).collect());
-            pending
-                .extend(members.iter().filter_map(address_of).filter(|member| ever_queued.insert(*member)));
+            record_voters(facts, address, &members);
+            for member_address in members.iter().filter_map(address_of) {
+                if ever_queued.insert(member_address) {
+                    pending.insert(member_address);
+                }
+            }
         }
         if let Some(nodes) = &nodes {
-            let has_answered = |node: &&NodeInfo| {
-                facts.servers.iter().any(|server| node.addresses.contains(&server.to_string()))
-            };
-            let key_states = nodes
-                .iter()
-                .filter(has_answered)
-                .filter_map(|node| node.annotations.get(key_file::ANNOTATION));
-            let leaving = nodes.iter().filter(|node| node.is_being_deleted).flat_map(|node| &node.addresses);
-            facts.leaving_servers = leaving.flat_map(|address| address.parse()).collect();
-            facts.other_servers_keys = Known::Yes(key_states.cloned().map(KeyState).collect());
+            record_nodes(facts, nodes);
         } else {
             facts.other_servers_keys =
                 Known::unknown("the keys of the other servers", "no server lists its Nodes for this one");
@@ -222,6 +209,32 @@ async fn poll(
         pending = std::mem::take(&mut facts.slow_addresses);
         tokio::time::sleep(RETRY_DELAY).await;
     }
+}
+
+/// Records the voters among the etcd `members` that `server` has listed.
+fn record_voters(facts: &mut WipeFacts, server: IpAddr, members: &[ListedMember]) {
+    let voters = || members.iter().filter(|member| !member.is_learner);
+    // A server counts as voting only if it lists itself as a voter.
+    if voters().any(|voter| address_of(voter) == Some(server)) {
+        facts.voting_servers.insert(server);
+    }
+    facts.voter_lists.insert(voters().map(|voter| voter.name.clone()).collect());
+}
+
+/// Records which servers are leaving, and which keys for Secrets the servers that answered have.
+fn record_nodes(facts: &mut WipeFacts, nodes: &[NodeInfo]) {
+    let leaving = nodes.iter().filter(|node| node.is_being_deleted).flat_map(|node| &node.addresses);
+    facts.leaving_servers = leaving.flat_map(|address| address.parse()).collect();
+
+    let has_answered =
+        |node: &&NodeInfo| facts.servers.iter().any(|server| node.addresses.contains(&server.to_string()));
+    let answered = nodes.iter().filter(has_answered);
+    let keys = answered.filter_map(|node| node.annotations.get(key_file::ANNOTATION));
+    facts.other_servers_keys = Known::Yes(keys.cloned().map(KeyState).collect());
+}
+
+fn address_of(member: &ListedMember) -> Option<IpAddr> {
+    member.peer_urls.iter().find_map(|url| url_host(url).parse().ok())
 }
 
 #[cfg(test)]

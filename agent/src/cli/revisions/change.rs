@@ -13,10 +13,9 @@ use muster_config::{Env, Loaded};
 use muster_core::config::Settings;
 use muster_core::config::revisions::Revisions;
 use muster_core::decide::admission::Operation;
-use muster_core::order::check::admit_by_status;
 use muster_core::order::{OrderId, OrderKind, Receipt, State};
 use muster_core::status::Status;
-use muster_core::types::{CaHash, Why};
+use muster_core::types::CaHash;
 use muster_features::revisions::receipt::Overview;
 use muster_k3s::Paths;
 use muster_k3s::backup::rehearsal::Rehearsal;
@@ -28,6 +27,7 @@ use super::progress::{collect_votes, roll_out};
 use super::state::{find_highest_number, read_overview, read_stored};
 use super::store_check::warn_of_unusable_store;
 use crate::cli::backup;
+use crate::cli::rollout::require_admission;
 use crate::revisions::check::Checker;
 use crate::revisions::preview::Effects;
 
@@ -101,8 +101,8 @@ pub(super) fn require_server(ctx: &Invocation) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Reads the status and the overview of the machines. Fails unless this is a server on which Muster runs.
 fn read_state(ctx: &Invocation) -> anyhow::Result<(Status, Overview)> {
-    reserve_stdout(ctx);
     require_server(ctx)?;
     let status = ctx.status()?;
     ensure!(
@@ -114,6 +114,7 @@ fn read_state(ctx: &Invocation) -> anyhow::Result<(Status, Overview)> {
 
 /// Shows a change without making it. Returns whether there is one.
 pub(super) fn preview(ctx: &Invocation, edit: Edit<'_>) -> anyhow::Result<bool> {
+    reserve_stdout(ctx);
     let (status, overview) = read_state(ctx)?;
     let proposal = make_proposal(ctx, &status, &overview, edit)?;
 
@@ -134,13 +135,14 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
         return preview(ctx, edit).map(|_| DONE);
     }
 
+    reserve_stdout(ctx);
     let (status, overview) = read_state(ctx)?;
     let stored = read_stored(ctx)?;
     let proposal = make_proposal(ctx, &status, &overview, edit).map_err(add_nothing_changed)?;
     // An edit may change nothing only because a running rollout has the same values. That rollout may still be
     // rolled back, so such an edit must pass admission, too.
     if proposal.is_some() || stored.as_ref().is_some_and(Revisions::is_trying_new_settings) {
-        admit_by_status(Operation::ChangeSettings, &status).map_err(|why| describe_refusal(&why))?;
+        require_admission(&status, Operation::ChangeSettings)?;
     }
     let Some(proposal) = proposal else { return report_no_change(ctx, stored.as_ref()) };
 
@@ -177,10 +179,6 @@ pub(super) fn back_up_result(ctx: &Invocation, settings: &Settings) {
     }
 }
 
-fn describe_refusal(why: &Why) -> anyhow::Error {
-    anyhow!("{}. Nothing was changed. Next: {}", why.detail, why.next)
-}
-
 fn report_no_change(ctx: &Invocation, stored: Option<&Revisions>) -> anyhow::Result<u8> {
     println!("{NO_CHANGE}");
     if ctx.json {
@@ -213,10 +211,8 @@ fn make_proposal(
 
     draft.revision.number += 1;
     draft.attach_named_files()?;
-    ensure!(
-        serde_json::to_vec(&draft.revision)?.len() <= MAX_BYTES,
-        "the cluster's files may have 4 MiB in all"
-    );
+    let size = serde_json::to_vec(&draft.revision)?.len();
+    ensure!(size <= MAX_BYTES, "the cluster's files may have 4 MiB in all");
 
     let after = checker.check_proposal(&draft.revision, &record)?;
     checker.check_address_is_free(&after.settings, &record, status.peers.iter().map(|peer| peer.address))?;

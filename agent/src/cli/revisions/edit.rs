@@ -129,9 +129,13 @@ impl Draft<'_> {
         }
 
         let old = list_objects(&read_with(self.checker.paths, &self.revision, name)?).ok()?;
-        (!old.is_empty() && old.is_disjoint(&list_objects(text).ok()?)).then(|| {
-            format!("Warning: this replaces {name}, and keeps none of its objects. To keep both, add --name OTHER.yaml.")
-        })
+        let new = list_objects(text).ok()?;
+        if old.is_empty() || !old.is_disjoint(&new) {
+            return None;
+        }
+        Some(format!(
+            "Warning: this replaces {name}, and keeps none of its objects. To keep both, add --name OTHER.yaml."
+        ))
     }
 
     /// The file's name in the revision, which encodes its kind and so decides where the machines put it.
@@ -150,16 +154,16 @@ impl Draft<'_> {
                  of the servers names it), file (agents need it, too). For all kinds, see docs/configuration.md#files",
             )?,
         };
-        if let Some(name) = kind.name_of(paths, &file)
-            && put.name.is_none()
-        {
-            return Ok(name);
+        if put.name.is_some() {
+            return Ok(kind.name_for(&file_name));
+        }
+        if let Some(name_of_place) = kind.name_of(paths, &file) {
+            return Ok(name_of_place);
         }
 
+        // `ServerFile` and `File` may be anywhere, so their name is made from the whole path.
         Ok(match kind {
-            FileKind::ServerFile | FileKind::File if put.name.is_none() => {
-                kind.name_for(&file.to_string_lossy())
-            }
+            FileKind::ServerFile | FileKind::File => kind.name_for(&file.to_string_lossy()),
             _ => kind.name_for(&file_name),
         })
     }

@@ -133,8 +133,7 @@ pub(super) fn run(ctx: &Invocation, command: RevisionCommand) -> anyhow::Result<
 
 /// A context that loads the settings as they were before `--servers`.
 fn without_servers_flag(ctx: &Invocation) -> Invocation {
-    let json = false;
-    ctx.local(Flags { servers: None, ..ctx.flags.clone() }, json)
+    ctx.local(Flags { servers: None, ..ctx.flags.clone() }, /* json */ false)
 }
 
 /// Turns `muster up --servers` on a server of a running cluster into a change of the whole cluster's settings.

@@ -66,10 +66,8 @@ pub(super) fn print_effects(effects: &Effects, status: &Status) {
             if new_count == 1 { " The cluster then stops when its only server fails." } else { "" }
         ),
         Some(new_count) if new_count > live_servers => {
-            paragraph!(
-                "Muster promotes up to {}. k3s restarts there.",
-                counted(new_count - live_servers, "agent")
-            );
+            let agents = counted(new_count - live_servers, "agent");
+            paragraph!("Muster promotes up to {agents}. k3s restarts there.");
         }
         _ => {}
     }

@@ -37,6 +37,8 @@ pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<
 
     let (paths, _) = ctx.local_k3s();
     let checker = Checker { paths: &paths, env: Env::of_command(), flags: &ctx.flags, address: None };
+    // The effects are unknown if either revision cannot be loaded. The revisions are then compared directly, as they
+    // are if no effective value changes.
     let effects = find_effects(&checker, &stored, previous).ok();
     let changes = match &effects {
         Some(effects) if !effects.changes.is_empty() => effects.changes.clone(),
@@ -95,10 +97,7 @@ pub(super) fn describe_target(number: u64) -> String {
 }
 
 fn find_effects(checker: &Checker<'_>, stored: &Revisions, previous: &Revision) -> anyhow::Result<Effects> {
-    Effects::of(
-        checker.paths,
-        &stored.ca,
-        &checker.load_with(stored.in_force())?,
-        &checker.load_with(previous)?,
-    )
+    let before = checker.load_with(stored.in_force())?;
+    let after = checker.load_with(previous)?;
+    Effects::of(checker.paths, &stored.ca, &before, &after)
 }

@@ -115,35 +115,34 @@ async fn serve(flags: &Flags, world_slot: &mut Option<engine::RealWorld>) -> any
         if let Err(error) = leftover::remove_unwanted(&settings.run_dir, settings.floating_address) {
             tracing::warn!("the former floating address stays until a reboot: {error:#}");
         }
-        match engine::begin(&loaded, flags, &features::list()).await {
+        let mut why = match engine::begin(&loaded, flags, &features::list()).await {
             Ok(world) => break world,
-            Err(mut why) => {
-                if why.rule == Rule::NoNodeAddress {
-                    // The operator is advised to change a setting, so exit and reload once the files have changed.
-                    let have_files_changed = !loaded.fingerprint.is_unchanged();
-                    if have_files_changed {
-                        return Ok(Ending::Exit);
-                    }
-                    why.detail = engine::start::append_setting_origins(&why.detail, &loaded.shown).into();
-                }
-                // The cluster's settings may be the cause. If `rescue` obtains newer ones, exit to load them. It
-                // must not write to a state directory that belongs to another Muster.
-                let is_foreign_state = why.has_any_rule(&[Rule::AlreadyRunning, Rule::LedgerNewer]);
-                if !is_foreign_state && rescue.update_settings(&Env::of_process(), flags) {
-                    return Ok(Ending::Exit);
-                }
-                let is_ledger_unwritable = why.rule == Rule::LedgerUnwritable;
-                let is_port_free = why.rule != Rule::AlreadyRunning;
-                parking.report(why, &metrics);
-                // Serve the status only during this delay, because the next attempt needs the port.
-                let _listener = if is_port_free { serve_while_parked(&settings) } else { None };
-                tokio::time::sleep(RETRY_DELAY).await;
-                if is_ledger_unwritable {
-                    // A service manager's sandbox may show a disk as read-only after it was fixed. Only a
-                    // restart clears that.
-                    anyhow::bail!("the ledger cannot be written; the next start checks again");
-                }
+            Err(why) => why,
+        };
+
+        if why.rule == Rule::NoNodeAddress {
+            // The operator is advised to change a setting, so exit and reload once the files have changed.
+            if !loaded.fingerprint.is_unchanged() {
+                return Ok(Ending::Exit);
             }
+            why.detail = engine::start::append_setting_origins(&why.detail, &loaded.shown).into();
+        }
+        // The cluster's settings may be the cause. If `rescue` obtains newer ones, exit to load them. It must not write
+        // to a state directory that belongs to another Muster.
+        let is_foreign_state = why.has_any_rule(&[Rule::AlreadyRunning, Rule::LedgerNewer]);
+        if !is_foreign_state && rescue.update_settings(&Env::of_process(), flags) {
+            return Ok(Ending::Exit);
+        }
+
+        let is_ledger_unwritable = why.rule == Rule::LedgerUnwritable;
+        let is_port_free = why.rule != Rule::AlreadyRunning;
+        parking.report(why, &metrics);
+        // Serve the status only during this delay, because the next attempt needs the port.
+        let _listener = if is_port_free { serve_while_parked(&settings) } else { None };
+        tokio::time::sleep(RETRY_DELAY).await;
+        if is_ledger_unwritable {
+            // A service manager's sandbox may show a disk as read-only after it was fixed. Only a restart clears that.
+            anyhow::bail!("the ledger cannot be written; the next start checks again");
         }
     };
     let world = world_slot.insert(world);

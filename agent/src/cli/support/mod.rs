@@ -91,27 +91,27 @@ pub(super) fn name_archive() -> String {
 async fn collect(ctx: &Invocation) -> anyhow::Result<Vec<(String, String)>> {
     let program = std::env::current_exe().context("cannot find this binary")?.display().to_string();
     let config_dir = ctx.flags.config_dir.as_ref().map(|path| path.display().to_string());
-    let directory_flags = [
+    let mut directory_flags: Vec<&str> = Vec::new();
+    for (flag, value) in [
         ("--config-dir", &config_dir),
         ("--state-dir", &ctx.flags.state_dir),
         ("--run-dir", &ctx.flags.run_dir),
-    ];
-    let directory_flags: Vec<&str> = directory_flags
-        .iter()
-        .filter_map(|(flag, value)| Some([*flag, value.as_deref()?]))
-        .flatten()
-        .collect();
+    ] {
+        if let Some(value) = value {
+            directory_flags.extend([flag, value.as_str()]);
+        }
+    }
+
     let mut files = Vec::new();
     for (name, args) in COMMANDS {
         let output = exec::output(&program, &[args, &directory_flags[..]].concat(), COMMAND_TIMEOUT).await;
-        files.push((
-            name.to_owned(),
-            output.map_or_else(|error| chain(&error), |output| output.stdout + &output.stderr),
-        ));
+        let text = output.map_or_else(|error| chain(&error), |output| output.stdout + &output.stderr);
+        files.push((name.to_owned(), text));
     }
-    for path in ["/etc/os-release", "/proc/version"] {
-        let text = fs::read_text(Path::new(path)).ok().flatten();
-        files.extend(text.map(|text| (format!("{}.txt", path[1..].replace('/', "-")), text)));
+    for (name, path) in [("etc-os-release.txt", "/etc/os-release"), ("proc-version.txt", "/proc/version")] {
+        if let Ok(Some(text)) = fs::read_text(Path::new(path)) {
+            files.push((name.to_owned(), text));
+        }
     }
     Ok(files)
 }

@@ -32,87 +32,38 @@ impl Redactor {
     /// Collects the secrets, even from a configuration that has errors. `root` is `/`, except in tests.
     pub(crate) fn of_machine(root: &Path, env: &Env, flags: &Flags) -> Self {
         let settings = explicit_settings(root, env, flags);
-        let under_root = |path: &Path| root.join(path.strip_prefix("/").unwrap_or(path));
         let directory = |key: &str, default: &str| {
             let configured =
                 settings.iter().find(|setting| setting.key == key).and_then(|setting| setting.value.as_str());
-            under_root(Path::new(configured.unwrap_or(default)))
+            under_root(root, Path::new(configured.unwrap_or(default)))
         };
         let state_dir = directory("state-dir", "/var/lib/muster");
         let data_dir = directory("k3s.data-dir", "/var/lib/rancher/k3s");
-        // First, the files that contain nothing but a secret.
-        let mut secret_files: Vec<PathBuf> =
-            settings.iter().filter_map(ExplicitSetting::secret_file).map(under_root).collect();
-        secret_files.extend([
-            state_dir.join("token"),
-            data_dir.join("server/token"),
-            data_dir.join("server/agent-token"),
-            data_dir.join("server/cred/ipsec.psk"),
-        ]);
-        let files_in_etc = [
-            "muster/token",
-            "credstore/muster.token",
-            "rancher/node/password",
-            "rancher/k3s/muster-server-token",
-            "rancher/k3s/muster-agent-token",
-        ];
-        secret_files.extend(files_in_etc.map(|path| root.join("etc").join(path)));
 
-        // Then the texts that have secrets among other settings. They may refer to further files.
+        // Config files have secrets among other settings, and may name further files of either kind.
+        let mut secret_files = list_secret_files(root, &settings, &state_dir, &data_dir);
         let mut config_texts: Vec<String> =
             list_k3s_config_files(root, &state_dir, &data_dir).iter().filter_map(|path| read(path)).collect();
-        for (key, value) in
-            config_texts.iter().filter_map(|text| read_mapping(text).ok()).flatten().collect::<Vec<_>>()
-        {
-            let Some(path) = value.as_str().map(|path| under_root(Path::new(path))) else { continue };
+        let k3s_flags: Vec<_> =
+            config_texts.iter().filter_map(|text| read_mapping(text).ok()).flatten().collect();
+        for (key, value) in k3s_flags {
+            let Some(path) = value.as_str().map(|path| under_root(root, Path::new(path))) else { continue };
             if key == "private-registry" {
                 config_texts.extend(read(&path));
             } else if key.strip_suffix("-file").is_some_and(shapes::is_secret_name) {
                 secret_files.push(path);
             }
         }
-        // Include every stored revision, because the journals may still show the secrets of an old one.
-        if let Some(revisions) =
-            revision::FILE.read(&state_dir).assume_absent("their secrets are still masked by their shape")
-        {
-            let imported = revisions.imported.iter().flat_map(|imported| &imported.values);
-            config_texts.extend(imported.map(|(name, value)| format!("{name}: {value}")));
-            for stored in revisions
-                .older
-                .into_iter()
-                .chain(revisions.earlier)
-                .chain([revisions.before, revisions.after])
-            {
-                config_texts.extend(stored.values.iter().map(|(name, value)| format!("{name}: {value}")));
-                config_texts.extend(
-                    stored.files.into_iter().filter(|(name, _)| agents_need(name)).map(|(_, text)| text),
-                );
-            }
-        }
+        config_texts.extend(read_revision_texts(&state_dir));
+
         // Extract the values, then add the tokens and the passwords that are derived from them.
         let secret_texts: Vec<String> = secret_files.iter().filter_map(|path| read(path)).collect();
         let mut found: Vec<String> = secret_texts.iter().flat_map(|text| split_secret_file(text)).collect();
         found.extend(config_texts.iter().chain(&secret_texts).flat_map(|text| find_secrets_in_config(text)));
         found.extend(settings.iter().flat_map(find_secrets_in_setting));
         let mut secrets: Vec<Secret> = found.into_iter().map(Secret::new).collect();
-        // During a token rotation, this file has the new token.
-        secrets.extend(
-            next_token_file::FILE
-                .read(&state_dir)
-                .assume_absent("a report must be possible with a damaged file")
-                .map(|next| next.token),
-        );
-        if let Ok(loaded) = load(root, env, flags) {
-            let settings = &loaded.settings;
-            let passwords = Passwords::of(settings);
-            secrets.extend([passwords.server, passwords.agent]);
-            secrets.extend(settings.token.cluster().cloned());
-            let worker_token = match &settings.token {
-                GroupToken::Cluster(token) => ClusterKeys::derive(&settings.cluster, token).worker_token,
-                GroupToken::Worker(token) => token.clone(),
-            };
-            secrets.push(Secret::new(worker_token.expose().to_owned()));
-        }
+        secrets.extend(list_tokens_and_passwords(root, env, flags, &state_dir));
+
         let mut secrets: Vec<String> = secrets.iter().flat_map(|secret| spellings(secret.expose())).collect();
         secrets.retain(|secret| secret.len() >= SHORTEST_SECRET);
         secrets.sort_unstable();
@@ -126,22 +77,85 @@ impl Redactor {
         let mut ranges: Vec<_> =
             known.map(|(at, secret)| at..at + secret.len()).chain(shapes::find(text)).collect();
         ranges.sort_by_key(|range| range.start);
+
         let mut masked = String::with_capacity(text.len());
-        let mut last_secret_end = None;
-        for range in ranges {
-            if last_secret_end.is_none_or(|last_secret_end| range.start > last_secret_end) {
-                masked.push_str(&text[last_secret_end.unwrap_or(0)..range.start]);
+        let mut handled_to = 0;
+        for (index, range) in ranges.into_iter().enumerate() {
+            let extends_last_mask = index > 0 && range.start <= handled_to;
+            if !extends_last_mask {
+                masked.push_str(&text[handled_to..range.start]);
                 masked.push_str(MASK);
             }
-            last_secret_end = last_secret_end.max(Some(range.end));
+            handled_to = handled_to.max(range.end);
         }
-        masked + &text[last_secret_end.unwrap_or(0)..]
+        masked + &text[handled_to..]
     }
+}
+
+fn under_root(root: &Path, path: &Path) -> PathBuf {
+    root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
 fn read(path: &Path) -> Option<String> {
     let bytes = fs::known_bytes(path).assume_absent("its secrets are still masked by their shape")?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// The files that contain nothing but a secret.
+fn list_secret_files(
+    root: &Path,
+    settings: &[ExplicitSetting],
+    state_dir: &Path,
+    data_dir: &Path,
+) -> Vec<PathBuf> {
+    let configured = settings.iter().filter_map(ExplicitSetting::secret_file);
+    let mut files: Vec<PathBuf> = configured.map(|path| under_root(root, path)).collect();
+    files.push(state_dir.join("token"));
+    files.extend(["token", "agent-token", "cred/ipsec.psk"].map(|name| data_dir.join("server").join(name)));
+    let files_in_etc = [
+        "muster/token",
+        "credstore/muster.token",
+        "rancher/node/password",
+        "rancher/k3s/muster-server-token",
+        "rancher/k3s/muster-agent-token",
+    ];
+    files.extend(files_in_etc.map(|path| root.join("etc").join(path)));
+    files
+}
+
+/// The values and files of every stored revision, because the journals may still show the secrets of an old one.
+fn read_revision_texts(state_dir: &Path) -> Vec<String> {
+    let revisions =
+        revision::FILE.read(state_dir).assume_absent("their secrets are still masked by their shape");
+    let Some(revisions) = revisions else { return Vec::new() };
+
+    let imported = revisions.imported.iter().flat_map(|imported| &imported.values);
+    let mut texts: Vec<String> = imported.map(|(name, value)| format!("{name}: {value}")).collect();
+    let past = revisions.older.into_iter().chain(revisions.earlier);
+    for stored in past.chain([revisions.before, revisions.after]) {
+        texts.extend(stored.values.iter().map(|(name, value)| format!("{name}: {value}")));
+        texts.extend(stored.files.into_iter().filter(|(name, _)| agents_need(name)).map(|(_, text)| text));
+    }
+    texts
+}
+
+fn list_tokens_and_passwords(root: &Path, env: &Env, flags: &Flags, state_dir: &Path) -> Vec<Secret> {
+    // During a token rotation, this file has the new token.
+    let next =
+        next_token_file::FILE.read(state_dir).assume_absent("a report must be possible with a damaged file");
+    let mut secrets = Vec::from_iter(next.map(|next| next.token));
+    let Ok(loaded) = load(root, env, flags) else { return secrets };
+
+    let settings = &loaded.settings;
+    let passwords = Passwords::of(settings);
+    secrets.extend([passwords.server, passwords.agent]);
+    secrets.extend(settings.token.cluster().cloned());
+    let worker_token = match &settings.token {
+        GroupToken::Cluster(token) => ClusterKeys::derive(&settings.cluster, token).worker_token,
+        GroupToken::Worker(token) => token.clone(),
+    };
+    secrets.push(Secret::new(worker_token.expose().to_owned()));
+    secrets
 }
 
 /// The files that have k3s's settings, and Muster's copies of them.
@@ -187,9 +201,8 @@ fn find_secrets_in_config(text: &str) -> Vec<String> {
     let first_words =
         found.iter().filter_map(|value| Some(value.split_once([',', ' ', '}', '\\'])?.0.to_owned()));
     found.extend(first_words.collect::<Vec<_>>());
-    found.extend(
-        read_mapping(text).into_iter().flatten().flat_map(|(name, value)| find_by_name(&name, &value)),
-    );
+    let entries = read_mapping(text).unwrap_or_default();
+    found.extend(entries.iter().flat_map(|(name, value)| find_by_name(name, value)));
     // Also extract the password from `USER:PASSWORD`, whether plain or in base64, as in a registry's `auth`.
     let decoded = found.iter().filter_map(|value| String::from_utf8(STANDARD.decode(value).ok()?).ok());
     let logins = decoded.chain(found.iter().cloned());
@@ -201,10 +214,8 @@ fn find_secrets_in_config(text: &str) -> Vec<String> {
 /// Each line of a secret file, and its last part: the value of `name = value`, or the password of a k3s
 /// token.
 fn split_secret_file(text: &str) -> Vec<String> {
-    let lines = text
-        .lines()
-        .map(str::trim)
-        .filter(|line| !line.starts_with(['[', '#']) && !line.starts_with("-----"));
+    let has_content = |line: &&str| !line.starts_with(['[', '#']) && !line.starts_with("-----");
+    let lines = text.lines().map(str::trim).filter(has_content);
     let parts = |line: &str| {
         let value = line.split_once('=').map(|(_, value)| value);
         let parts = [Some(line), value, line.rsplit(':').next()].into_iter().flatten();

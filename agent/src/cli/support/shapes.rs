@@ -80,14 +80,19 @@ fn containers(text: &str) -> Vec<Range<usize>> {
     let offsets_after = |start: &'static str| text.match_indices(start).map(|(at, start)| at + start.len());
     let mut starts: Vec<usize> = CONTAINER_PREFIXES.into_iter().flat_map(offsets_after).collect();
     starts.sort_unstable();
+
+    let mut found = Vec::new();
     let before_first_dump = &text[..starts.first().copied().unwrap_or(text.len())];
-    let next_starts = starts.iter().skip(1).copied().chain([text.len()]);
-    // A dump ends at `AFTER_CONTAINER` if that comes before the next dump, and otherwise with its line.
-    let dumps = starts.iter().zip(next_starts).map(|(&start, next)| {
-        let end = text[start..next].find(AFTER_CONTAINER).or_else(|| text[start..].find('\n'));
-        start..end.map_or(text.len(), |end| start + end)
-    });
-    before_first_dump.find(AFTER_CONTAINER).map(|end| 0..end).into_iter().chain(dumps).collect()
+    if let Some(end_of_cut_dump) = before_first_dump.find(AFTER_CONTAINER) {
+        found.push(0..end_of_cut_dump);
+    }
+    for (index, &start) in starts.iter().enumerate() {
+        // A dump ends at `AFTER_CONTAINER` if that comes before the next dump, and otherwise with its line.
+        let next_start = starts.get(index + 1).copied().unwrap_or(text.len());
+        let length = text[start..next_start].find(AFTER_CONTAINER).or_else(|| text[start..].find('\n'));
+        found.push(start..length.map_or(text.len(), |length| start + length));
+    }
+    found
 }
 
 /// Splits a line into runs of characters that satisfy `is_part`, each with its offset.
@@ -111,21 +116,30 @@ struct NameAndValue {
 
 impl NameAndValue {
     /// Consumes the next word, and returns whether it is the `value` key of a secret variable.
-    fn is_secret_value(&mut self, word: &str) -> bool {
-        if std::mem::replace(&mut self.name_follows, word.eq_ignore_ascii_case("name")) {
+    fn advance(&mut self, word: &str) -> bool {
+        if self.name_follows {
             self.is_secret = is_secret_name(word);
         }
-        word.eq_ignore_ascii_case("value") && std::mem::take(&mut self.is_secret)
+        self.name_follows = word.eq_ignore_ascii_case("name");
+
+        let is_secret_value = self.is_secret && word.eq_ignore_ascii_case("value");
+        if is_secret_value {
+            self.is_secret = false;
+        }
+        is_secret_value
     }
 }
 
 /// The values in a line that follow a secret's name, `Bearer` or `Basic`.
 fn named_values(line: &str, pair: &mut NameAndValue) -> Vec<Range<usize>> {
-    let names = words(line, |c| c.is_ascii_alphanumeric() || "-_".contains(c));
-    let secret = names.filter(|(_, name)| {
-        pair.is_secret_value(name) || is_secret_name(name) || ["Bearer", "Basic"].contains(name)
-    });
-    secret.filter_map(|(at, name)| value_of(line, at, name)).collect()
+    let mut found = Vec::new();
+    for (at, word) in words(line, |c| c.is_ascii_alphanumeric() || "-_".contains(c)) {
+        let is_value_of_secret_variable = pair.advance(word);
+        if is_value_of_secret_variable || is_secret_name(word) || ["Bearer", "Basic"].contains(&word) {
+            found.extend(value_of(line, at, word));
+        }
+    }
+    found
 }
 
 /// The range of the value that follows `name`, which begins at offset `at` of the line.
@@ -133,12 +147,13 @@ fn value_of(line: &str, at: usize, name: &str) -> Option<Range<usize>> {
     let before = &line[..at];
     let after = &line[at + name.len()..];
     // Skip the closing quote of a quoted name.
-    let unquoted = after.trim_start_matches(['\\', '"', '\'']);
+    let after_quote = after.trim_start_matches(['\\', '"', '\'']);
+    let is_name_quoted = after_quote != after;
     // The separator decides how far an unquoted value reaches.
     let (rest, unquoted_length): (&str, fn(&str) -> usize) =
-        match unquoted.trim_start().split_at_checked(1)? {
+        match after_quote.trim_start().split_at_checked(1)? {
             // A field of a Go struct: `{Token:value`.
-            (":", rest) if unquoted == after && before.contains('{') => (rest, go_field_length),
+            (":", rest) if !is_name_quoted && before.contains('{') => (rest, go_field_length),
             // A line of YAML, or an HTTP header.
             (":", rest) if begins_message(before) || name.eq_ignore_ascii_case("authorization") => {
                 (rest, str::len)
@@ -147,13 +162,14 @@ fn value_of(line: &str, at: usize, name: &str) -> Option<Range<usize>> {
             // A list of arguments: `"--token", "value"`.
             (",", rest) if name.starts_with("--") => (rest, word_length),
             // `--token value`, or `Bearer value` (`Bearer` is no secret's name), but not prose such as `token expired`.
-            _ if unquoted.starts_with(' ') && (name.starts_with('-') || !is_secret_name(name)) => {
-                (unquoted, word_length)
+            _ if after_quote.starts_with(' ') && (name.starts_with('-') || !is_secret_name(name)) => {
+                (after_quote, word_length)
             }
             _ => return None,
         };
-    // In `Token: Name:x` and in `token= name=x`, the secret is empty.
-    let is_empty = rest.starts_with(' ') && (after.starts_with('=') || starts_go_field(&rest[1..]));
+
+    // In `Token: Name:x` and in `token= name=x`, the secret is empty, and what follows is the next field.
+    let is_next_field = rest.starts_with(' ') && (after.starts_with('=') || starts_go_field(&rest[1..]));
     let value = rest.trim_start();
     let start = line.len() - value.len();
     // A log may have escaped the opening quote.
@@ -166,7 +182,7 @@ fn value_of(line: &str, at: usize, name: &str) -> Option<Range<usize>> {
         // A nested structure is not masked whole, because its fields are judged by their own names.
         '{' => None,
         '[' => Some(start + 1..start + value.find(']').unwrap_or(value.len())),
-        _ if is_empty && !begins_message(before) => None,
+        _ if is_next_field && !begins_message(before) => None,
         _ => {
             let value = &value[..unquoted_length(value)];
             let first_word = value.split([',', '}', ' ']).next().unwrap_or(value);
@@ -213,6 +229,7 @@ fn quoted_length(inside: &str, quote: &str) -> usize {
         if quote == "'" && inside[from..].starts_with('\'') {
             from += 1;
         } else if quote == "'" || backslashes.is_multiple_of(2 * quote.len()) {
+            // Any backslashes before this quote only escape each other. A log that escapes the text doubles them.
             return at;
         }
     }
@@ -231,7 +248,8 @@ fn secret_words(line: &str) -> impl Iterator<Item = Range<usize>> {
         ];
         let token = tokens.into_iter().flatten().min().map(|at| at..word.len());
         let in_url = word.find("://").zip(word.rfind('@')).map(|(scheme, host)| scheme + 3..host);
-        let of_mysql = || word.rfind("@tcp(").or_else(|| word.rfind("@unix(")).map(|host| 0..host);
-        token.into_iter().chain(in_url.or_else(of_mysql)).map(move |at| start + at.start..start + at.end)
+        let in_mysql_address = word.rfind("@tcp(").or_else(|| word.rfind("@unix(")).map(|host| 0..host);
+        let credentials = in_url.or(in_mysql_address);
+        [token, credentials].into_iter().flatten().map(move |at| start + at.start..start + at.end)
     })
 }

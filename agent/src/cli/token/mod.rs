@@ -177,6 +177,7 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     if let Some(cause) = output::flush_and_find_error() {
         eprintln!("The new token could not be printed: {cause}. When the change is over: muster token show");
     }
+
     let is_finished = || find_unfinished_rotation(state_dir, old).is_none();
     if !server.follow_rotation(Rotation::Token, ROTATION_TIMEOUT, is_finished)? {
         bail!(
@@ -190,8 +191,9 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
             "another server changed the token at the same time, and its token won. Discard the one that was printed, and run: muster token show"
         );
     }
+
     // Wait for the new role binding before the backup, so that a restore does not bring the old one back.
-    let is_revoked = await_new_binding(ctx, &find_admin_group(&settings.cluster, &new))?;
+    let are_kubeconfigs_revoked = await_new_binding(ctx, &find_admin_group(&settings.cluster, &new))?;
     if backup::refusal_if_external(&settings).is_none() {
         match backup::make_manual_backup(ctx, &settings) {
             Ok(backup) => eprintln!("Backup {} was made. Only the new token decrypts it.", backup.id),
@@ -200,7 +202,7 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     }
     eprintln!("The token is changed. Your token files still have the old one.");
     eprintln!("Keep the new token outside the cluster, too. It also opens the older backups.");
-    if is_revoked {
+    if are_kubeconfigs_revoked {
         eprintln!("Administrators' kubeconfigs have lost their rights. For a new one: muster kubeconfig");
         eprintln!("Those from before Muster 0.8.0, and those with --user, work until they expire.");
     } else {
@@ -211,13 +213,15 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     // A token at its length limit drops its oldest predecessors. Three entries of its history do not count as recent
     // changes: the token itself, the cluster's first token, and the one that is kept for k3s's passwords.
     if successor::is_at_length_limit(&new) {
+        let changes = successor::token_history(&new).len().saturating_sub(3);
         eprintln!(
-            "A token opens only backups from the last {} changes. If you archive backups for longer, archive this token with them.",
-            successor::token_history(&new).len().saturating_sub(3)
+            "A token opens only backups from the last {changes} changes. If you archive backups for longer, archive this token with them."
         );
     }
+
     // Each rotation adds a part to the token. The passwords are new if they are derived from that newest part.
     let has_new_passwords = successor::password_sources(&new).first() == Some(&successor::key_source(&new));
+    // `begin` may have continued an earlier rotation that keeps the passwords.
     if args.passwords && !has_new_passwords {
         bail!("the change that had begun keeps k3s's passwords. To change them, run this command again");
     }

@@ -32,23 +32,26 @@ pub(crate) fn follow(server: &ServingServer<'_>, settings: &Settings, waits: boo
     if server.restart_stops_api() {
         eprintln!("With fewer than three running servers, the API is down for some seconds meanwhile.");
     }
-    let is_changed = waits && {
-        let (runtime, http) = (runtime()?, Http::new());
-        let paths = Paths::of(settings);
-        let new_password_id = PasswordHistory::of(settings).newest().id();
-        // etcd has one entry of k3s's bootstrap data per password. The old entry is deleted once every server runs
-        // with the new password, so the change is over when only the new entry is left.
-        let read_entries = || {
-            let etcd = EtcdReader::local(&http, &paths).assume_absent("the command keeps waiting")?;
-            runtime.block_on(etcd.bootstrap_entries()).ok()
-        };
-        let is_over = || read_entries().is_some_and(|all| all.keys().eq([&new_password_id]));
-        server.follow_rotation(Rotation::Passwords, CHANGE_TIMEOUT, is_over)?
-    };
-    if !is_changed {
-        eprintln!("This takes some minutes. Until it is over, muster why reports k3s-passwords-changing.");
+    if waits && await_change(server, settings)? {
+        return Ok(true);
     }
-    Ok(is_changed)
+    eprintln!("This takes some minutes. Until it is over, muster why reports k3s-passwords-changing.");
+    Ok(false)
+}
+
+/// Waits until every server runs with the new passwords. Returns false if that has not happened in time.
+fn await_change(server: &ServingServer<'_>, settings: &Settings) -> anyhow::Result<bool> {
+    let (runtime, http) = (runtime()?, Http::new());
+    let paths = Paths::of(settings);
+    let new_password_id = PasswordHistory::of(settings).newest().id();
+    // etcd has one entry of k3s's bootstrap data per password. The old entry is deleted once every server runs with
+    // the new password, so the change is over when only the new entry is left.
+    let read_entries = || {
+        let etcd = EtcdReader::local(&http, &paths).assume_absent("the command keeps waiting")?;
+        runtime.block_on(etcd.bootstrap_entries()).ok()
+    };
+    let is_over = || read_entries().is_some_and(|all| all.keys().eq([&new_password_id]));
+    server.follow_rotation(Rotation::Passwords, CHANGE_TIMEOUT, is_over)
 }
 
 /// What has become of k3s's passwords when the command ends.

@@ -45,19 +45,24 @@ const MUSTER_PATHS: [&str; 8] = [
 
 /// Whether k3s's unit was written by Muster. `None` if it has no unit.
 pub(crate) fn has_musters_unit(root: &Path) -> Result<Option<bool>, Unread> {
-    let units =
-        K3S_UNITS.iter().filter_map(|unit| fs::known_text(&root.join(unit)).into_result().transpose());
-    let units: Vec<String> = units.collect::<Result<_, _>>()?;
-    Ok(units.iter().map(|text| is_musters_service(text)).reduce(|all, is_musters| all && is_musters))
+    let mut units: Vec<String> = Vec::new();
+    for path in K3S_UNITS {
+        units.extend(fs::known_text(&root.join(path)).into_result()?);
+    }
+    if units.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(units.iter().all(|text| is_musters_service(text))))
 }
 
 /// The files of k3s. Its units come last, because a second attempt needs them to recognise Muster's k3s.
 pub(crate) fn list_k3s_paths(paths: &Paths, with_volumes: bool) -> anyhow::Result<Vec<PathBuf>> {
     let data_moved_aside = discarded::list(&paths.data_dir)?;
     let mut files: Vec<PathBuf> = data_moved_aside.into_iter().map(|directory| directory.path).collect();
-    files.extend(
-        IN_DATA_DIR.iter().chain(with_volumes.then_some(&VOLUMES)).map(|name| paths.data_dir.join(name)),
-    );
+    files.extend(IN_DATA_DIR.map(|name| paths.data_dir.join(name)));
+    if with_volumes {
+        files.push(paths.data_dir.join(VOLUMES));
+    }
     files.extend(K3S_PATHS.map(|path| paths.root.join(path)));
     let links = ["kubectl", "crictl", "ctr"].map(|name| paths.binary.with_file_name(name));
     for link in links {
@@ -117,11 +122,8 @@ fn delete(path: &Path, mounts: &Mounts) -> anyhow::Result<()> {
     }
     let path = &std::fs::canonicalize(path)?;
     if let Some(point) = mounts.points().find(|point| point != path && point.starts_with(path)) {
-        bail!(
-            "{} is a mounted file system, so {} was not deleted. Unmount it",
-            point.display(),
-            path.display()
-        );
+        let point = point.display();
+        bail!("{point} is a mounted file system, so {} was not deleted. Unmount it", path.display());
     }
     if !mounts.is_file_system_root(path) {
         return Ok(fs::remove_tree(path)?);

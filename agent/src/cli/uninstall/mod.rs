@@ -94,21 +94,23 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
         args,
         owns_k3s: owns_k3s(&paths, ledger_records_data)?,
         exit: if args.give_up_cluster { Exit::None } else { exit },
-        check: WipeCheck::new(ctx, &paths, None, args.give_up_cluster),
+        check: WipeCheck::new(ctx, &paths, /* password */ None, args.give_up_cluster),
         kept: if args.purge { None } else { Some(KeptFiles::find(ctx, &paths)?) },
         paths,
     };
+
     let leaves = plan.exit == Exit::Leave;
-    if let Err(reason) =
-        runtime.block_on(plan.guard(if leaves { Wipe::LeaveAndUninstall } else { Wipe::Uninstall }))
-    {
+    let wipe = if leaves { Wipe::LeaveAndUninstall } else { Wipe::Uninstall };
+    if let Err(reason) = runtime.block_on(plan.guard(wipe)) {
         bail!("nothing was changed: {reason}");
     }
     plan.describe();
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);
     }
+
     if leaves {
+        // Only the running service can leave, and it may be stopped.
         if is_muster_enabled {
             runtime.block_on(init.start("muster"))?;
         }
@@ -128,10 +130,8 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
     if plan.exit != Exit::None && role == Some(Role::Agent) {
         println!("To delete this machine's Node, on a server: muster remove {name}");
     }
-    if fs::known_there(Path::new(PACKAGED_MUSTER))
-        .assume_absent("at worst, the hint below is not printed")
-        .is_some()
-    {
+    let packaged_binary = fs::known_there(Path::new(PACKAGED_MUSTER));
+    if packaged_binary.assume_absent("at worst, the hint below is not printed").is_some() {
         println!("Its package is still installed: apt purge muster, or rpm -e muster");
     }
     Ok(DONE)
@@ -248,7 +248,10 @@ impl Uninstall {
         wipe_permission: Option<Admitted<to::WipeMachine>>,
     ) -> anyhow::Result<()> {
         let paths = &self.paths;
-        let kept = self.kept.as_ref().map(|kept| kept.put_aside(paths)).transpose()?.unwrap_or_default();
+        let kept = match &self.kept {
+            Some(files) => files.put_aside(paths)?,
+            None => Vec::new(),
+        };
         if wipe_permission.is_some() {
             for leftover in leftovers::remove_all(&paths.data_dir).await {
                 eprintln!("This is left until the next reboot: {leftover}");
@@ -267,20 +270,16 @@ impl Uninstall {
                 println!("Kernel modules that are in use stay loaded until the next boot.");
             }
             if !unfinished.is_empty() {
-                eprintln!(
-                    "These changes to the host were not undone:\n{}",
-                    muster_host::render_reports(&unfinished)
-                );
+                let steps = muster_host::render_reports(&unfinished);
+                eprintln!("These changes to the host were not undone:\n{steps}");
             }
             println!("[x] Undo the changes to this host");
         }
         delete(&installed::list_muster_paths(paths), &kept)?;
         kept::report(&kept);
         if installed::may_share_state_dir(paths) && !fs::known_there(&paths.state_dir).is_absent() {
-            println!(
-                "{} stays, because other programs may use it. It holds secrets.",
-                paths.state_dir.display()
-            );
+            let state_dir = paths.state_dir.display();
+            println!("{state_dir} stays, because other programs may use it. It holds secrets.");
         }
         Ok(init.reload().await?)
     }

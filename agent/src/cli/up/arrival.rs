@@ -44,7 +44,7 @@ pub(crate) fn follow_until_ready(ctx: &Invocation) -> anyhow::Result<u8> {
         if status.written_unix < began {
             Receipt::new(id(status), State::Running)
         } else {
-            arrival.progress(status, clock::now())
+            arrival.advance(status, clock::now())
         }
     })?;
     if code == DONE {
@@ -72,7 +72,7 @@ pub(crate) fn follow_founding(ctx: &Invocation, kind: OrderKind, era: u64, wait:
             let blocker = Blocker::new(Cause::Cancelled, "the request has expired, and there is no cluster");
             return Receipt::new(id.clone(), State::Refused(blocker.with_advice("see muster why")));
         }
-        Receipt { id: id.clone(), ..arrival.progress(status, clock::now()) }
+        Receipt { id: id.clone(), ..arrival.advance(status, clock::now()) }
     })?;
 
     if answer.is_done() {
@@ -107,7 +107,8 @@ struct Arrival {
 }
 
 impl Arrival {
-    fn progress(&mut self, status: &Status, now: Instant) -> Receipt {
+    /// Moves on to the step that the status shows, and returns the progress to display.
+    fn advance(&mut self, status: &Status, now: Instant) -> Receipt {
         let pod_test = find_unpassed_pod_test(status);
         let is_before_k3s_start = status.certificate.is_none() || status.k3s.unit == "inactive";
         let step = match status.phase {
@@ -123,8 +124,9 @@ impl Arrival {
             (self.step, self.since) = (step, now);
         }
         if step == STEPS.len() {
-            return Receipt::from_steps(id(status), Step::sequence(&STEPS, step, ""), None);
+            return Receipt::from_steps(id(status), Step::sequence(&STEPS, step, /* note */ ""), None);
         }
+
         let top_reason = pod_test.or(status.why.first());
         let fetching =
             top_reason.filter(|why| why.rule == Rule::FetchingK3s).map(|why| why.detail.to_string());
@@ -178,16 +180,16 @@ mod tests {
     #[test]
     fn an_ordinary_reason_is_shown_only_when_its_step_is_late() {
         let (mut arrival, status) = (Arrival::default(), in_phase(Phase::Founding, Rule::FounderUnproven));
-        assert_eq!(arrival.progress(&status, Instant::from_secs(100)).state, State::Running);
-        let late = arrival.progress(&status, Instant::from_secs(145)).state;
+        assert_eq!(arrival.advance(&status, Instant::from_secs(100)).state, State::Running);
+        let late = arrival.advance(&status, Instant::from_secs(145)).state;
         assert_eq!(late.blocker().unwrap().to_string(), "founder-unproven: a detail. Next: a step");
     }
 
     #[test]
     fn a_finished_step_stays_finished() {
         let mut arrival = Arrival::default();
-        arrival.progress(&in_phase(Phase::Electing, Rule::FounderUnproven), Instant::ZERO);
-        let steps = arrival.progress(&in_phase(Phase::Preparing, Rule::FetchingK3s), Instant::ZERO).steps;
+        arrival.advance(&in_phase(Phase::Electing, Rule::FounderUnproven), Instant::ZERO);
+        let steps = arrival.advance(&in_phase(Phase::Preparing, Rule::FetchingK3s), Instant::ZERO).steps;
         assert_eq!(
             (steps[2].stage, steps[3].stage, &*steps[3].note),
             (Stage::Done, Stage::Running, "a detail")
@@ -199,7 +201,7 @@ mod tests {
         let state = |rule, machine: &str| {
             let status =
                 Status { why: vec![Why::new(rule, "a detail", "a step").about(machine)], ..cluster() };
-            Arrival::default().progress(&status, Instant::ZERO).state
+            Arrival::default().advance(&status, Instant::ZERO).state
         };
         let own = cluster().node.name;
 
@@ -210,7 +212,7 @@ mod tests {
 
     #[test]
     fn it_ends_when_the_machine_serves_or_is_parked() {
-        let state = |status: &Status| Arrival::default().progress(status, Instant::ZERO).state;
+        let state = |status: &Status| Arrival::default().advance(status, Instant::ZERO).state;
         assert_eq!(state(&cluster()), State::Done);
         assert_eq!(
             state(&in_phase(Phase::Parked, Rule::DuplicateName)).blocker().unwrap().cause,

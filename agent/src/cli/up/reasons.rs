@@ -51,9 +51,11 @@ struct ReasonLog {
 
 impl ReasonLog {
     fn print_changes(&mut self, status: &Status, elapsed: Duration) {
-        let [rule, detail, advice] = find_unpassed_pod_test(status)
-            .or(status.why.first())
-            .map_or([""; 3], |why| [&*why.rule, &*why.detail, &*why.next]);
+        let reason = find_unpassed_pod_test(status).or(status.why.first());
+        let (rule, detail, advice) = match reason {
+            Some(why) => (&*why.rule, &*why.detail, &*why.next),
+            None => ("", "", ""),
+        };
 
         let line = format!("{:10} {rule}: {detail}", status.phase);
         if line != self.last_line {
@@ -61,7 +63,9 @@ impl ReasonLog {
             *self = Self { last_line: line, advice_due_at: Some(elapsed + ADVICE_DELAY) };
         }
 
-        if !advice.is_empty() && self.advice_due_at.take_if(|at| elapsed >= *at).is_some() {
+        let is_advice_due = self.advice_due_at.is_some_and(|at| elapsed >= at);
+        if is_advice_due && !advice.is_empty() {
+            self.advice_due_at = None;
             println!("{:9}  {:10} next: {}", "", "", explain::with_local_doc_paths(advice));
         }
     }

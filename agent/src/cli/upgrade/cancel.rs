@@ -1,13 +1,11 @@
 //! `muster upgrade --cancel`. All machines obey the newest upgrade request, so a request is withdrawn by
 //! submitting a newer one that asks for no change. Older releases of Muster understand that, too.
 
-use anyhow::anyhow;
+use anyhow::bail;
 use muster_client::cli::DONE;
 use muster_client::cli::context::Invocation;
 use muster_core::order::check::machines::{plan_k3s_cancellation, plan_muster_cancellation};
 use muster_core::order::rollout::awaited_machines;
-use muster_core::status::Status;
-use muster_core::types::{MusterProgress, Upgrade};
 
 use super::read_k3s_request;
 use crate::cli::rollout::ServingServer;
@@ -20,10 +18,13 @@ pub(super) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
     let configured_version = settings.k3s.is_version_explicit.then_some(&*settings.k3s.version);
     let k3s_request = read_k3s_request(ctx, status);
     let muster_progress = read_progress(&settings.state_dir, record);
-    let k3s = k3s_cancellation(status, k3s_request.as_ref(), configured_version);
-    let muster = muster_cancellation(status, muster_progress.as_ref());
-    // Each upgrade is cancelled even if the other cannot be, so errors are returned only at the end.
-    if let (Ok(Some(cancellation)), Some(k3s_request)) = (&k3s, &k3s_request) {
+
+    // A plan is the request that cancels the upgrade, `None` if no upgrade is under way, or a refusal.
+    let machines = awaited_machines(status);
+    let k3s_plan = plan_k3s_cancellation(&machines, k3s_request.as_ref(), configured_version);
+    let muster_plan = plan_muster_cancellation(&machines, muster_progress.as_ref());
+
+    if let (Ok(Some(cancellation)), Some(k3s_request)) = (&k3s_plan, &k3s_request) {
         requests::submit(&settings.state_dir, cancellation)?;
         paragraph!(
             "The upgrade to k3s {} is cancelled. The cluster stays on {}.",
@@ -31,43 +32,28 @@ pub(super) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
             cancellation.release
         );
     }
-    if let (Ok(Some(cancellation)), Some(muster_progress)) = (&muster, &muster_progress) {
+    if let (Ok(Some(cancellation)), Some(muster_progress)) = (&muster_plan, &muster_progress) {
         requests::submit(&settings.state_dir, cancellation)?;
         paragraph!(
             "The upgrade to Muster {} is cancelled. Machines that have the new binary, or are trying it, keep it.",
             muster_progress.release.version
         );
     }
-    let not_cancelled = |cause| anyhow!("{cause}. That upgrade was not cancelled");
-    let k3s = k3s.map_err(not_cancelled)?;
-    let muster = muster.map_err(not_cancelled)?;
-    if k3s.is_none() && muster.is_none() {
-        println!("No upgrade is under way.");
+
+    // Refusals are reported last, so that each upgrade is cancelled even if the other cannot be.
+    match (k3s_plan, muster_plan) {
+        (Err(cause), _) | (_, Err(cause)) => bail!("{cause}. That upgrade was not cancelled"),
+        (Ok(None), Ok(None)) => println!("No upgrade is under way."),
+        _ => {}
     }
     Ok(DONE)
 }
 
-/// The request that cancels the upgrade of k3s, or `None` if none is under way.
-fn k3s_cancellation(
-    status: &Status,
-    wanted: Option<&Upgrade>,
-    configured: Option<&str>,
-) -> Result<Option<Upgrade>, String> {
-    plan_k3s_cancellation(&awaited_machines(status), wanted, configured)
-}
-
-/// The request that cancels the upgrade of Muster, or `None` if none is under way.
-fn muster_cancellation(
-    status: &Status,
-    muster_progress: Option<&MusterProgress>,
-) -> Result<Option<MusterProgress>, String> {
-    plan_muster_cancellation(&awaited_machines(status), muster_progress)
-}
-
 #[cfg(test)]
 mod tests {
+    use muster_core::status::Status;
     use muster_core::status::testing::{K3S, cluster};
-    use muster_core::types::{ClusterId, MusterRelease, MusterStage};
+    use muster_core::types::{ClusterId, MusterRelease, MusterStage, Upgrade};
     use muster_features::muster_upgrade::{Installed, progress_after_fetch};
 
     use super::*;
@@ -76,6 +62,14 @@ mod tests {
 
     fn wanted(release: &str) -> Upgrade {
         Upgrade::new(4, release, ClusterId::from_digest(&[1; 32]))
+    }
+
+    fn k3s_cancellation(
+        status: &Status,
+        wanted: Option<&Upgrade>,
+        configured: Option<&str>,
+    ) -> Result<Option<Upgrade>, String> {
+        plan_k3s_cancellation(&awaited_machines(status), wanted, configured)
     }
 
     #[test]
@@ -101,7 +95,10 @@ mod tests {
         let (cluster_id, sums) = (ClusterId::from_digest(&[1; 32]), Default::default());
         let release = MusterRelease { number: 4, version: "9.0.0".to_owned(), cluster: cluster_id, sums };
         let of = |status: &Status, stage| {
-            muster_cancellation(status, Some(&release.clone().into_progress(stage, "")))
+            plan_muster_cancellation(
+                &awaited_machines(status),
+                Some(&release.clone().into_progress(stage, "")),
+            )
         };
         let mut status = cluster();
         let instead = of(&status, MusterStage::Done).unwrap().unwrap();
@@ -110,7 +107,7 @@ mod tests {
             progress_after_fetch(instead.release.clone(), Installed::OtherArchitecture, None),
             instead
         );
-        assert_eq!(muster_cancellation(&status, Some(&instead)).unwrap(), None);
+        assert_eq!(plan_muster_cancellation(&awaited_machines(&status), Some(&instead)).unwrap(), None);
         let done = release.clone().into_progress(MusterStage::Done, "");
         status.peers.iter_mut().for_each(|peer| peer.muster = Some(Box::new(done.clone())));
         status.wanted.muster = Some(done);

@@ -183,42 +183,50 @@ fn target(machines: &[StatusPeer], request: Option<&Upgrade>) -> Option<String> 
     staged.or(requested.into_iter().chain(newest).max_by_key(|release| Release::parse(release)))
 }
 
+/// One row for each machine, followed by a summary of the upgrades.
 fn table(status: &Status, request: Option<&Upgrade>) -> String {
     let machines = awaited_machines(status);
     let target = target(&machines, request);
-    let step = |machine: &StatusPeer| target.as_deref().map(|release| describe_k3s_step(machine, release));
-    let unfinished = |machine: &StatusPeer| step(machine).filter(|step| step.stage != Stage::Done);
-    let cell = |text: Option<&str>| brief(text.unwrap_or("-"));
-    let head = ["MACHINE", "ROLE", "K3S", "DOWNLOADED", "MUSTER", "UPGRADE"].map(str::to_owned);
-    let rows = machines.iter().map(|machine| {
-        let notes = unfinished(machine).map(|step| step.note).into_iter();
-        let notes =
-            notes.chain(machine.muster.iter().map(ToString::to_string)).collect::<Vec<_>>().join("; ");
-        [
-            machine.name.clone(),
-            machine.role_word().to_owned(),
-            cell(machine.k3s_version.as_deref()),
-            cell(machine.k3s_next.as_deref()),
-            cell(machine.version.as_deref()),
-            cell(Some(&*notes).filter(|notes| !notes.is_empty())),
-        ]
-    });
-    let mut table = columns(&std::iter::once(head).chain(rows).collect::<Vec<_>>());
-    let unfinished_count = machines.iter().filter_map(unfinished).count();
-    let muster = describe_muster_upgrade(&machines);
-    match &target {
-        // "Done" would mislead while Muster's own upgrade is under way.
-        Some(_) if unfinished_count == 0 && muster.is_some() => {}
-        Some(release) if unfinished_count == 0 => {
-            table.push_str(&format!("\nDone: every machine runs k3s {release}.\n"))
+
+    let mut rows = vec![["MACHINE", "ROLE", "K3S", "DOWNLOADED", "MUSTER", "UPGRADE"].map(str::to_owned)];
+    rows.extend(machines.iter().map(|machine| table_row(machine, target.as_deref())));
+    let mut text = columns(&rows);
+
+    let muster_summary = describe_muster_upgrade(&machines);
+    if let Some(release) = &target {
+        let is_done = |machine: &&StatusPeer| describe_k3s_step(machine, release).stage == Stage::Done;
+        let done = machines.iter().filter(is_done).count();
+        let all = machines.len();
+        if done < all {
+            text.push_str(&format!("\nReady with k3s {release}: {done} of {all} machines.\n"));
+        } else if muster_summary.is_none() {
+            // "Done" would mislead while Muster's own upgrade is under way.
+            text.push_str(&format!("\nDone: every machine runs k3s {release}.\n"));
         }
-        Some(release) => {
-            let (done, all) = (machines.len() - unfinished_count, machines.len());
-            table.push_str(&format!("\nReady with k3s {release}: {done} of {all} machines.\n"));
-        }
-        None => {}
     }
-    table + &muster.unwrap_or_default()
+    text + &muster_summary.unwrap_or_default()
+}
+
+fn table_row(machine: &StatusPeer, k3s_target: Option<&str>) -> [String; 6] {
+    let k3s_step = k3s_target.map(|release| describe_k3s_step(machine, release));
+    let mut notes = Vec::new();
+    if let Some(step) = k3s_step.filter(|step| step.stage != Stage::Done) {
+        notes.push(step.note);
+    }
+    if let Some(progress) = &machine.muster {
+        notes.push(progress.to_string());
+    }
+    let notes = notes.join("; ");
+
+    let cell = |text: Option<&str>| brief(text.unwrap_or("-"));
+    [
+        machine.name.clone(),
+        machine.role_word().to_owned(),
+        cell(machine.k3s_version.as_deref()),
+        cell(machine.k3s_next.as_deref()),
+        cell(machine.version.as_deref()),
+        brief(if notes.is_empty() { "-" } else { notes.as_str() }),
+    ]
 }
 
 /// `None` unless an upgrade of Muster is under way.
@@ -261,31 +269,36 @@ fn k3s(
     let here = ServingServer::here(ctx, "muster upgrade k3s")?;
     let ServingServer { settings, record, status, .. } = &here;
     require_admission(status, Operation::UpgradeK3s)?;
+
     let configured = &*settings.k3s.version;
     let servers = machines(status).into_iter().filter(|machine| machine.role == Role::Server);
     // The settings for the new release, without the configured checksum, which pins the configured release.
     let unpinned = K3sSettings { version: release.to_owned(), sha256: None, ..settings.k3s.clone() };
-    let upgrade = K3sUpgrade {
+    let preconditions = K3sUpgrade {
         release,
         configured_release: settings.k3s.is_version_explicit.then_some(configured),
         running_releases: servers.filter_map(|machine| machine.runs).collect(),
         pinned_release: (settings.k3s.sha256.is_some() && sums.is_empty()).then_some(configured),
         mirror: list_self_verified_mirrors(&unpinned).first().map(ToString::to_string),
     };
-    let is_new = !upgrade.running_releases.contains(&release);
-    upgrade.check().map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
-    gateway_api::check(ctx, &settings.k3s, &upgrade)?;
+    let already_runs_on_a_server = preconditions.running_releases.contains(&release);
+    preconditions.check().map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
+    gateway_api::check(ctx, &settings.k3s, &preconditions)?;
+
     let sum_flags: Vec<String> = sums.iter().map(|(arch, sum)| format!(" --sha256 {arch}={sum}")).collect();
-    if !here.may_restart(yes, &format!("muster upgrade k3s {release}{}", sum_flags.concat())) {
+    let command_to_repeat = format!("muster upgrade k3s {release}{}", sum_flags.concat());
+    if !here.may_restart(yes, &command_to_repeat) {
         return Ok(FAILED);
     }
-    if is_new && rehearses {
+
+    if rehearses && !already_runs_on_a_server {
         let given_sum = Arch::here().and_then(|arch| sums.get(&arch.to_string()));
         let configured_sum = if configured == release { settings.k3s.sha256.as_ref() } else { None };
         let sha256 = configured_sum.or(given_sum).cloned();
         super::backup::rehearse_release(ctx, settings, &K3sSettings { sha256, ..unpinned })?;
     }
     here.back_up()?;
+
     let number = record.wanted_upgrade().map_or(0, |wanted| wanted.number) + 1;
     let outage = here.restart_stops_api();
     let upgrade = Upgrade { outage, sums, ..Upgrade::new(number, release, here.cluster.clone()) };

@@ -5,12 +5,11 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use muster_client::cli::context::Invocation;
 use muster_client::cli::order::{Follow, Wait, reserve_stdout, submit_and_follow};
 use muster_client::cli::runtime;
-use muster_core::decide::admission::Operation;
-use muster_core::decide::admission::requirements::muster_upgrade;
+use muster_core::decide::admission::{Operation, requirements};
 use muster_core::order::rollout::{awaited_machines, list_at_stage, read_muster_upgrade};
 use muster_core::types::version::{explain_too_old, is_supported};
 use muster_core::types::{MusterProgress, MusterRelease, MusterStage, listed};
@@ -26,22 +25,41 @@ pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::
     reserve_stdout(ctx);
     let server = ServingServer::here(ctx, "muster upgrade muster")?;
     require_admission(&server.status, Operation::UpgradeMuster)?;
-    let release =
-        prepare_release(&server, files).map_err(|error| anyhow::anyhow!("{error:#}. Nothing was changed"))?;
+    let state_dir = &server.settings.state_dir;
+    let nothing_changed = |error: anyhow::Error| anyhow!("{error:#}. Nothing was changed");
 
+    let last_upgrade = read_progress(state_dir, &server.record);
+    let binaries = check_binaries(files).map_err(nothing_changed)?;
+    let last_stage = last_upgrade.as_ref().map(|upgrade| upgrade.stage);
+    // This fails while the last upgrade is still on trial here.
+    requirements::muster_upgrade(last_stage).map_err(anyhow::Error::msg).map_err(nothing_changed)?;
+
+    let last_number = last_upgrade.as_ref().map_or(0, |upgrade| upgrade.release.number);
+    let mut release = MusterRelease {
+        number: last_number.saturating_add(1),
+        version: binaries.version,
+        cluster: server.cluster.clone(),
+        sums: BTreeMap::new(),
+    };
+
+    // The operator downgrades each machine by hand. This command only stops the servers from offering the newer
+    // release, which new machines would otherwise still fetch.
     if release.compare_to_running_version().is_lt() {
-        bail!(prepare_downgrade(
-            &server.settings.state_dir,
-            read_progress(&server.settings.state_dir, &server.record),
-            &release.version
-        )?);
+        let withdrawn = withdraw_release(state_dir, read_progress(state_dir, &server.record))?;
+        bail!("{}", explain_downgrade(&release.version, withdrawn.as_ref()));
     }
 
+    for (arch, bytes) in binaries.by_arch {
+        let sum = save_program(state_dir, &bytes).map_err(|error| nothing_changed(error.into()))?;
+        release.sums.insert(arch, sum);
+    }
+    roll_out(ctx, state_dir, &release, wait)
+}
+
+/// Asks the cluster to upgrade to `release`, and follows the progress.
+fn roll_out(ctx: &Invocation, state_dir: &Path, release: &MusterRelease, wait: Wait) -> anyhow::Result<u8> {
     let submit = || {
-        requests::submit(
-            &server.settings.state_dir,
-            &release.clone().into_progress(MusterStage::Fetching, ""),
-        )?;
+        requests::submit(state_dir, &release.clone().into_progress(MusterStage::Fetching, /* cause */ ""))?;
         paragraph!(
             "Every server gets Muster {} now. They try it one at a time, and the agents follow. k3s keeps running.",
             release.version
@@ -51,41 +69,53 @@ pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::
     let mut machines = Vec::new();
     let answer = submit_and_follow(ctx, Follow { wait, ..Follow::default() }, submit, |status| {
         machines = awaited_machines(status);
-        read_muster_upgrade(status, &release)
+        read_muster_upgrade(status, release)
     })?;
 
-    let done = match &list_at_stage(&machines, &release, MusterStage::Skipped)[..] {
+    let done = match &list_at_stage(&machines, release, MusterStage::Skipped)[..] {
         [] => format!("Done: every machine that answers runs Muster {}.", release.version),
         skipped => format!("Done, except on {}. Upgrade Muster there as you installed it.", listed(skipped)),
     };
     Ok(answer.conclude(&done, SEE_PROGRESS))
 }
 
-/// Prepares a downgrade: withdraws the cluster's release, which new machines would otherwise fetch again. Returns
-/// the instructions for the operator.
-fn prepare_downgrade(state_dir: &Path, last: Option<MusterProgress>, older: &str) -> anyhow::Result<String> {
-    let mut text =
-        format!("Muster {older} is older than this one. To go back, run its muster up on each machine");
-
-    if let Some(last) = last.map(|last| last.release).filter(|last| !last.is_cancellation()) {
-        requests::submit(state_dir, &last.cancellation().into_progress(MusterStage::Done, ""))?;
-        text += &format!(
-            ". New machines no longer fetch Muster {} from the servers. To undo that, run this command with that binary",
-            last.version
-        );
+/// Submits a request that cancels the last upgrade's release. Returns that release, or `None` if none was on offer.
+fn withdraw_release(
+    state_dir: &Path,
+    last_upgrade: Option<MusterProgress>,
+) -> anyhow::Result<Option<MusterRelease>> {
+    let Some(MusterProgress { release, .. }) = last_upgrade else { return Ok(None) };
+    if release.is_cancellation() {
+        return Ok(None);
     }
-    Ok(text)
+    requests::submit(state_dir, &release.cancellation().into_progress(MusterStage::Done, /* cause */ ""))?;
+    Ok(Some(release))
 }
 
-/// Checks the binaries and builds the next release from them. They are stored unless they are a downgrade.
-fn prepare_release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<MusterRelease> {
-    let state_dir = &server.settings.state_dir;
-    let last_upgrade = read_progress(state_dir, &server.record);
-    let mut programs = BTreeMap::new();
+fn explain_downgrade(older: &str, withdrawn: Option<&MusterRelease>) -> String {
+    let advice =
+        format!("Muster {older} is older than this one. To go back, run its muster up on each machine");
+    let Some(withdrawn) = withdrawn else { return advice };
+    format!(
+        "{advice}. New machines no longer fetch Muster {} from the servers. \
+         To undo that, run this command with that binary",
+        withdrawn.version
+    )
+}
+
+struct Binaries {
+    /// The version that the binary for this machine's CPU architecture reports.
+    version: String,
+    by_arch: BTreeMap<String, Vec<u8>>,
+}
+
+/// Reads the binaries, and runs the one for this machine's CPU architecture to check that it suits the cluster.
+fn check_binaries(files: &[PathBuf]) -> anyhow::Result<Binaries> {
+    let mut by_arch = BTreeMap::new();
     let mut version = None;
     for file in files {
         let (arch, bytes) = read_binary(file).with_context(|| file.display().to_string())?;
-        ensure!(programs.insert(arch.to_string(), bytes).is_none(), "two files are for {arch}");
+        ensure!(by_arch.insert(arch.to_string(), bytes).is_none(), "two files are for {arch}");
         if Some(arch) == Arch::here() {
             let program = std::path::absolute(file)?.display().to_string();
             let found = version_of(&program)?;
@@ -95,22 +125,8 @@ fn prepare_release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Res
             version = Some(found);
         }
     }
-    let mut release = MusterRelease {
-        number: last_upgrade.as_ref().map_or(0, |last_upgrade| last_upgrade.release.number).saturating_add(1),
-        version: version.context("one of the files must be for this machine's CPU architecture")?,
-        cluster: server.cluster.clone(),
-        sums: BTreeMap::new(),
-    };
-    // This fails while the last upgrade is still on trial here.
-    muster_upgrade(last_upgrade.map(|last_upgrade| last_upgrade.stage)).map_err(anyhow::Error::msg)?;
-    if release.compare_to_running_version().is_lt() {
-        return Ok(release);
-    }
-
-    for (arch, bytes) in programs {
-        release.sums.insert(arch, save_program(state_dir, &bytes)?);
-    }
-    Ok(release)
+    let version = version.context("one of the files must be for this machine's CPU architecture")?;
+    Ok(Binaries { version, by_arch })
 }
 
 fn read_binary(file: &Path) -> anyhow::Result<(Arch, Vec<u8>)> {
@@ -163,22 +179,20 @@ mod tests {
     fn going_back_withdraws_the_release_that_new_machines_fetch() {
         let state = tempfile::tempdir().unwrap();
         let saved = || requests::read::<MusterProgress>(state.path()).yes().cloned();
-        assert!(!prepare_downgrade(state.path(), None, "0.7.0").unwrap().contains("New machines"));
+        let go_back =
+            |last| explain_downgrade("0.7.0", withdraw_release(state.path(), last).unwrap().as_ref());
+        assert!(!go_back(None).contains("New machines"));
         assert_eq!(saved(), None);
 
         let cluster = muster_core::types::ClusterId::from_digest(&[1; 32]);
         let release =
             MusterRelease { number: 4, version: "9.0.0".to_owned(), cluster, sums: BTreeMap::new() };
-        let said = prepare_downgrade(
-            state.path(),
-            Some(release.clone().into_progress(MusterStage::Done, "")),
-            "0.7.0",
-        );
-        assert!(said.unwrap().contains("no longer fetch Muster 9.0.0"));
+        let said = go_back(Some(release.clone().into_progress(MusterStage::Done, "")));
+        assert!(said.contains("no longer fetch Muster 9.0.0"));
 
         let withdrawn = saved().unwrap();
         assert!(withdrawn.release > release && withdrawn.release.is_cancellation());
-        prepare_downgrade(state.path(), saved(), "0.7.0").unwrap();
+        go_back(saved());
         assert_eq!(saved(), Some(withdrawn));
     }
 }

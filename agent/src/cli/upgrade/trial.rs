@@ -38,16 +38,22 @@ pub(crate) async fn run(settings: &Settings, feed_watchdog: fn()) -> bool {
     let installed = program("muster");
     let candidate = installed.with_file_name(CANDIDATE);
     if is_candidate() {
-        return false;
+        return false; // This process is the one on trial, so it must not start a trial of its own.
     }
-    let verdict = try_candidate(settings, &progress.release, &candidate, feed_watchdog).await;
-    let result = match verdict.and_then(|()| Ok(fs::rename(&candidate, &installed)?)) {
-        Ok(()) => progress.release.into_progress(MusterStage::Done, ""),
+
+    let mut outcome = try_candidate(settings, &progress.release, &candidate, feed_watchdog).await;
+    if outcome.is_ok() {
+        outcome = fs::rename(&candidate, &installed).map_err(anyhow::Error::from);
+    }
+    let result = match outcome {
+        Ok(()) => progress.release.into_progress(MusterStage::Done, /* cause */ ""),
         Err(error) => progress.release.into_progress(MusterStage::Failed, &format!("{error:#}")),
     };
     tracing::warn!("Muster {result}");
-    let saved = fs::remove(&candidate).map_err(Into::into).and(requests::save(&settings.state_dir, &result));
-    if let Err(error) = &saved {
+
+    let removed = fs::remove(&candidate).map_err(anyhow::Error::from);
+    let saved = requests::save(&settings.state_dir, &result);
+    if let Err(error) = removed.and(saved) {
         tracing::warn!(error = format!("{error:#}"), "the result of the trial was not saved");
     }
     result.stage == MusterStage::Done

@@ -56,7 +56,7 @@ impl RealWorld {
             return Known::unknown("the members of etcd", "this server's own etcd has no quorum now");
         }
         let members: Vec<MemberSeen> = try_yes!(live.members.as_ref()).iter().map(to_member_seen).collect();
-        let own_name_if_voter = (facts.voter() == Known::Yes(true)).then(|| self.node.name.clone());
+
         let view = self.peers.view.borrow().clone();
         let gossiped_voters: BTreeSet<&str> =
             view.live().filter(|claim| claim.votes()).map(|claim| claim.name.as_str()).collect();
@@ -66,13 +66,18 @@ impl RealWorld {
             .filter_map(|member| member.address)
             .collect();
         let reach = self.surveyor().reach_all(&voter_addresses).await;
+
         let is_own_api_ready = live.api_ready == Known::Yes(true);
-        let votes = |member: &&MemberSeen| {
+        let is_proven_voter = |member: &&MemberSeen| {
             let reach = member.address.and_then(|at| reach.get(&at));
             reach.is_some_and(|reach| reach.proves_vote(is_own_api_ready))
         };
-        let alive =
-            members.iter().filter(votes).map(|member| member.node.clone()).chain(own_name_if_voter).collect();
+        let mut alive: BTreeSet<String> =
+            members.iter().filter(is_proven_voter).map(|member| member.node.clone()).collect();
+        // This server does not probe itself. Its etcd was found healthy above.
+        if facts.voter() == Known::Yes(true) {
+            alive.insert(self.node.name.clone());
+        }
         Known::Yes(Quorum { members, alive })
     }
 
@@ -215,18 +220,21 @@ impl ClusterOps for RealWorld {
 
         let etcd =
             EtcdApi::local(&self.http, &self.k3s.paths).required("this server has no certificates for etcd");
-        let removed = async { etcd?.remove_member(member.id).await }.await;
+        let removed = match etcd {
+            Ok(etcd) => etcd.remove_member(member.id).await,
+            Err(missing) => Err(missing.into()),
+        };
         self.k3s.forget_facts();
         to_outcome(removed)
     }
 
     async fn delete_node(&mut self, node: &NodeSeen) -> Outcome {
-        // Deleting this server's own Node stops its etcd, so clients must go elsewhere first. The next tick runs
-        // the guard again.
-        if node.name == self.node.name && !self.peers.listener.has_traffic_moved_away() {
-            return Outcome::Begun;
-        }
         if node.name == self.node.name {
+            // Deleting this server's own Node stops its etcd, so clients must go elsewhere first. The next tick runs
+            // the guard again.
+            if !self.peers.listener.has_traffic_moved_away() {
+                return Outcome::Begun;
+            }
             leadership::hand_over(&self.http, &self.k3s, &self.node.name, &self.peers.view).await;
             self.drivers.prepare_for_k3s_stop().await;
         }
@@ -239,12 +247,8 @@ impl ClusterOps for RealWorld {
     }
 
     async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome {
-        match change {
-            NodeChange::ClearOrderAndCordon => self.survey.forget_drain(&node.name),
-            NodeChange::OrderServer(_)
-            | NodeChange::OrderReboot
-            | NodeChange::MarkReadyUnknown
-            | NodeChange::SetOutOfService(_) => {}
+        if matches!(change, NodeChange::ClearOrderAndCordon) {
+            self.survey.forget_drain(&node.name);
         }
         let kube_client = self.kube_client();
         let api = match kube_client.kube().required(NO_CLIENT_CERT) {

@@ -22,6 +22,7 @@ use muster_core::types::labels::{IDENTITY, INSTANCE, ORDER, SCALE_DOWN_DISABLED}
 use muster_core::types::{Instant, Known};
 use muster_k3s::facts::K3sFacts;
 use muster_k3s::loopback;
+use muster_kube::NodeInfo;
 
 use self::survey::Surveyor;
 use super::RealWorld;
@@ -52,28 +53,15 @@ impl RealWorld {
         self.k3s.check_certificates(now);
         let etcd = self.read_etcd_log(now, record, k3s, peers).await;
         let senders = self.peers.gossip.recent_senders();
+        // Peers that gossip calls live, although no datagram of theirs has arrived here lately.
+        let unproven_addresses = peers.live().map(|claim| claim.address).filter(|at| !senders.contains(at));
         let facts = self.k3s.facts();
         HealReadings {
-            node: self.k3s.node().map(|node| OwnNode {
-                // A server writes both annotations whenever its identity is missing, but an older Muster wrote only
-                // `IDENTITY`. So report the identity as missing while `SCALE_DOWN_DISABLED` is.
-                identity: node
-                    .annotations
-                    .get(SCALE_DOWN_DISABLED)
-                    .and(node.annotations.get(IDENTITY))
-                    .cloned(),
-                instance: node.annotations.get(INSTANCE).map(|text| text.as_str().into()),
-                order: node.labels.get(ORDER).and_then(|word| Order::read(word)),
-            }),
+            node: self.k3s.node().map(to_own_node),
             has_unprotected_promotion: self.k3s.node().yes().is_some_and(|node| node.has_ignored_promotion),
             wal: facts.map(K3sFacts::server_data).unwrap_or_default(),
             tombstone: facts.map_or_else(Known::default, |facts| facts.disk.tombstone.clone()),
-            // Peers that gossip calls live, although no datagram of theirs has arrived here lately.
-            unproven_addresses: peers
-                .live()
-                .map(|claim| claim.address)
-                .filter(|at| !senders.contains(at))
-                .collect(),
+            unproven_addresses: unproven_addresses.collect(),
             requests,
             now_unix: muster_sys::edge::clock::wall_seconds(),
             drains: self.survey.read_drains(now),
@@ -105,5 +93,16 @@ impl RealWorld {
         vitals.out_of_memory = self.health.k3s_deaths.status(now, &self.health.memory_shortage.get(now));
         vitals.datastore = self.database.status(now);
         vitals
+    }
+}
+
+fn to_own_node(node: &NodeInfo) -> OwnNode {
+    // A server writes both `IDENTITY` and `SCALE_DOWN_DISABLED` whenever its identity is missing, but an older Muster
+    // wrote only the first. Reporting the identity as missing makes the server add the second.
+    let is_fully_marked = node.annotations.contains_key(SCALE_DOWN_DISABLED);
+    OwnNode {
+        identity: if is_fully_marked { node.annotations.get(IDENTITY).cloned() } else { None },
+        instance: node.annotations.get(INSTANCE).map(|text| text.as_str().into()),
+        order: node.labels.get(ORDER).and_then(|word| Order::read(word)),
     }
 }

@@ -17,7 +17,7 @@ use muster_core::k3s::lease::{self, LeaseAction, LeaseTracker};
 use muster_core::types::labels::{CORDONED, DESTROYED};
 use muster_core::types::{Instant, Known, brief, chain, server_url, try_known, try_yes};
 use muster_k3s::Paths;
-use muster_kube::drain::{find_reboot_blocker, refused_evictions, stopping_pods};
+use muster_kube::drain::{Pod, find_reboot_blocker, refused_evictions, stopping_pods};
 use muster_kube::{KubeApi, KubeReader};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::{Credentials, Http, HttpError, HttpRequest, MutualTls, Trust};
@@ -53,7 +53,7 @@ pub(crate) struct Survey {
     /// else.
     unmovable_claims: Vec<String>,
     /// When this server last changed a Node or a member.
-    last_repair_at: Option<Instant>,
+    last_remedy_at: Option<Instant>,
 }
 
 enum DrainEnd {
@@ -101,7 +101,7 @@ impl Survey {
             leave: None,
             can_wait: false,
             unmovable_claims: Vec::new(),
-            last_repair_at: None,
+            last_remedy_at: None,
         }
     }
 
@@ -110,8 +110,8 @@ impl Survey {
         self.probe.run_if(wanted, || SurveyTask {
             surveyor,
             input: self.input.subscribe(),
-            lease: LeaseTracker::default(),
-            turn: LeaseTracker::default(),
+            healer_lease: LeaseTracker::default(),
+            turn_lease: LeaseTracker::default(),
             kubelets: KubeletLeases::default(),
             silent_servers: SilentServers::default(),
         });
@@ -120,38 +120,41 @@ impl Survey {
     pub(crate) fn read(&self, now: Instant) -> SurveyReading {
         let Findings { began, found, .. } = self.probe.get(now);
         let has_result = began != Instant::ZERO;
-        SurveyReading {
-            predates_remedy: has_result && self.last_repair_at.is_some_and(|at| began <= at),
-            ..found
-        }
+        let predates_remedy = has_result && self.last_remedy_at.is_some_and(|at| began <= at);
+        SurveyReading { predates_remedy, ..found }
     }
 
+    /// Collects the result of a drain that has ended, and returns the state of all drains.
     pub(crate) fn read_drains(&mut self, now: Instant) -> Drains {
-        let respects_budgets =
-            self.can_wait || self.leave.as_ref().is_some_and(LeaveRequest::stops_at_budgets);
-        let drains = &mut self.drains;
-        // Remaining pods do not delay a leave that cannot wait, or that overrides disruption budgets.
-        let ended = self.drain.poll().map(|ended| match ended {
-            DrainEnd::Refused(_) if !respects_budgets => DrainEnd::Done,
-            DrainEnd::Unfinished(_) if !self.can_wait => DrainEnd::Done,
-            other => other,
-        });
-        match ended.zip(drains.draining.clone()) {
-            Some((DrainEnd::Done, name)) => {
-                drains.blocked.remove(&name);
-                drains.drained = Some(name);
-            }
-            Some((DrainEnd::Held(cause) | DrainEnd::Refused(cause) | DrainEnd::Unfinished(cause), name)) => {
-                let earlier =
-                    drains.blocked.get(&name).map_or(0, |held| held.earlier_attempts.saturating_add(1));
-                drains.blocked.insert(name, HeldDrain { cause, at: now, earlier_attempts: earlier });
-            }
-            Some((DrainEnd::Failed, _)) | None => {}
+        if let Some(end) = self.drain.poll()
+            && let Some(name) = self.drains.draining.clone()
+        {
+            self.record_drain_end(name, end, now);
         }
         if !self.drain.is_pending() {
-            drains.draining = None;
+            self.drains.draining = None;
         }
-        drains.clone()
+        self.drains.clone()
+    }
+
+    fn record_drain_end(&mut self, name: String, end: DrainEnd, now: Instant) {
+        let respects_budgets =
+            self.can_wait || self.leave.as_ref().is_some_and(LeaveRequest::stops_at_budgets);
+        let cause = match end {
+            DrainEnd::Failed => return,
+            DrainEnd::Held(cause) => cause,
+            DrainEnd::Refused(cause) if respects_budgets => cause,
+            DrainEnd::Unfinished(cause) if self.can_wait => cause,
+            // Remaining pods do not delay a leave that overrides disruption budgets, or that cannot wait.
+            DrainEnd::Done | DrainEnd::Refused(_) | DrainEnd::Unfinished(_) => {
+                self.drains.blocked.remove(&name);
+                self.drains.drained = Some(name);
+                return;
+            }
+        };
+        let earlier_attempts =
+            self.drains.blocked.get(&name).map_or(0, |held| held.earlier_attempts.saturating_add(1));
+        self.drains.blocked.insert(name, HeldDrain { cause, at: now, earlier_attempts });
     }
 
     /// Tracks this machine's request to leave. A new request is not delayed by the blocked drain of an earlier
@@ -172,7 +175,7 @@ impl Survey {
     }
 
     pub(crate) fn record_remedy(&mut self) {
-        self.last_repair_at = Some(clock::now());
+        self.last_remedy_at = Some(clock::now());
     }
 
     /// Updates the last findings after a repair of this Node, so that stale findings do not repeat the repair.
@@ -230,8 +233,8 @@ impl Survey {
 struct SurveyTask {
     surveyor: Surveyor,
     input: watch::Receiver<SurveyInput>,
-    lease: LeaseTracker,
-    turn: LeaseTracker,
+    healer_lease: LeaseTracker,
+    turn_lease: LeaseTracker,
     kubelets: KubeletLeases,
     silent_servers: SilentServers,
 }
@@ -249,6 +252,7 @@ impl Sensor for SurveyTask {
             names
                 .extend(input.terminated.intersection(&census.names).take(MAX_TERMINATED_PER_ROUND).cloned());
         }
+
         // In a cloud, the healer also reads the Nodes whose kubelet is overdue with the renewal of its Lease.
         let watches_kubelets = input.has_cloud && output.peek(|last| is_held_here(&last.found.lease));
         let mut overdue = BTreeSet::new();
@@ -259,25 +263,28 @@ impl Sensor for SurveyTask {
             } else {
                 self.kubelets = KubeletLeases::default();
             }
-            surveyor.nodes(&(&names | &overdue), &mut self.silent_servers).await
+            names.extend(overdue.iter().cloned());
+            surveyor.nodes(&names, &mut self.silent_servers).await
         };
         let (lease, nodes, reach) = tokio::join!(
-            surveyor.renew_lease(output, &mut self.lease),
+            surveyor.renew_lease(output, &mut self.healer_lease),
             read_nodes,
             surveyor.reach_all(&input.member_addresses)
         );
         let turn = if input.turn_wanted {
-            surveyor.lease(lease::TURN_LEASE, &mut self.turn).await
+            surveyor.lease(lease::TURN_LEASE, &mut self.turn_lease).await
         } else {
-            self.turn = LeaseTracker::default();
+            self.turn_lease = LeaseTracker::default();
             Known::default()
         };
+
         let steady = surveyor.is_steady(&lease, &nodes, &reach);
         if is_held_here(&lease) {
             surveyor.take_census_if_due(output, &input).await;
         } else if lease.yes().is_some_and(|holder| holder.id != surveyor.id) {
             output.amend(|last| last.found.census = None);
         }
+
         output.update(|last| {
             // A Lease's deadline moves with every renewal, which must not wake the loop.
             let holder = |lease: &Known<LeaseHolder>| {
@@ -357,47 +364,19 @@ impl Surveyor {
                 api.drain(&node.name, &node.uid, leaves, unmovable_claims, timeout).await?
             })
         };
-        let drained = drained.await.map_err(|error| format!("{error:#}"));
-        if drained.is_err() {
-            // Back off here, because a machine that waits for its pods begins the next drain at once.
-            tokio::time::sleep(DRAIN_RETRY_DELAY).await;
-        }
+        let error = match drained.await {
+            Ok(remaining) => return conclude_drain(&node.name, purpose, &remaining),
+            Err(error) => format!("{error:#}"),
+        };
 
-        match drained {
-            Ok(remaining) => {
-                if may_postpone && let Some(cause) = find_reboot_blocker(&remaining) {
-                    tracing::warn!(node = %node.name, "the reboot is put off: {cause}");
-                    return DrainEnd::Held(cause);
-                }
-                let names = |controlled: bool| {
-                    let pods = remaining.iter().filter(|pod| pod.controlled == controlled);
-                    pods.map(|pod| format!("{}/{}", pod.namespace, pod.name)).collect::<Vec<_>>()
-                };
-                let (controlled_pods, bare_pods) = (names(true), names(false));
-                if !controlled_pods.is_empty() {
-                    tracing::warn!(node = %node.name, pods = ?controlled_pods, "pods were not moved in time");
-                }
-                if !bare_pods.is_empty() {
-                    tracing::warn!(node = %node.name, pods = ?bare_pods, "no controller starts these pods again");
-                }
-                if !leaves {
-                    return DrainEnd::Done;
-                }
-                let stopping = || stopping_pods(&remaining, clock::wall_seconds()).map(DrainEnd::Unfinished);
-                refused_evictions(&remaining)
-                    .map(DrainEnd::Refused)
-                    .or_else(stopping)
-                    .unwrap_or(DrainEnd::Done)
-            }
-            Err(error) if self.role == K3sRole::Agent => {
-                tracing::warn!(node = %node.name, %error, "the pods of this agent were not moved");
-                DrainEnd::Unfinished(format!("its pods could not be moved: {}", brief(&error)))
-            }
-            Err(error) => {
-                tracing::warn!(node = %node.name, %error, "the machine was not drained; tried again");
-                DrainEnd::Failed
-            }
+        // Back off here, because a machine that waits for its pods begins the next drain at once.
+        tokio::time::sleep(DRAIN_RETRY_DELAY).await;
+        if self.role == K3sRole::Agent {
+            tracing::warn!(node = %node.name, %error, "the pods of this agent were not moved");
+            return DrainEnd::Unfinished(format!("its pods could not be moved: {}", brief(&error)));
         }
+        tracing::warn!(node = %node.name, %error, "the machine was not drained; tried again");
+        DrainEnd::Failed
     }
 
     /// Renews or takes the healer's Lease. A renewal is published at once, because the round may wait seconds for
@@ -454,10 +433,8 @@ impl Surveyor {
             };
             // Count from before the write, so that this machine never overestimates its Lease.
             let sent = clock::now();
-            match api
-                .write_lease(name, previous.as_ref(), &self.id, &clock::wall_text(), lease::DURATION)
-                .await
-            {
+            let renewed_at = clock::wall_text();
+            match api.write_lease(name, previous.as_ref(), &self.id, &renewed_at, lease::DURATION).await {
                 Ok(()) => {
                     if previous.as_ref().is_none_or(|seen| !seen.is_held_by(&self.id)) {
                         tracing::info!(lease = name, "this server holds the Lease now");
@@ -471,12 +448,8 @@ impl Surveyor {
                 }
             }
         }
-        match tracker.holder() {
-            Some(holder) => {
-                Known::Yes(LeaseHolder { id: holder.to_owned(), until: tracker.authority_until() })
-            }
-            None => Known::Absent,
-        }
+        let Some(holder) = tracker.holder() else { return Known::Absent };
+        Known::Yes(LeaseHolder { id: holder.to_owned(), until: tracker.authority_until() })
     }
 
     /// The servers' Nodes, and Nodes that Muster has cordoned or whose machine is gone. That covers every Node that
@@ -521,9 +494,12 @@ impl Surveyor {
         }
 
         let Known::Yes(api) = self.reader() else { return };
-        let nodes = match api.nodes("").await {
+        let nodes = match api.nodes(/* selector */ "").await {
             Ok(nodes) => nodes,
-            Err(error) => return tracing::debug!(error = %chain(&error), "the Nodes were not listed"),
+            Err(error) => {
+                tracing::debug!(error = %chain(&error), "the Nodes were not listed");
+                return;
+            }
         };
 
         let census = take_census(&api, &nodes, input.deletes_dead_agents, &input.pod_networks, now).await;
@@ -574,6 +550,33 @@ impl Surveyor {
             Err(_) => Reach::Silent,
         }
     }
+}
+
+/// Logs the pods that remain on `node` after a drain, and decides whether they hold up its reboot or its leave.
+fn conclude_drain(node: &str, purpose: DrainFor, remaining: &[Pod]) -> DrainEnd {
+    let may_postpone = purpose == DrainFor::Reboot { forced: false };
+    if may_postpone && let Some(cause) = find_reboot_blocker(remaining) {
+        tracing::warn!(%node, "the reboot is put off: {cause}");
+        return DrainEnd::Held(cause);
+    }
+
+    let full_name = |pod: &Pod| format!("{}/{}", pod.namespace, pod.name);
+    let controlled_pods: Vec<String> = remaining.iter().filter(|pod| pod.controlled).map(full_name).collect();
+    let bare_pods: Vec<String> = remaining.iter().filter(|pod| !pod.controlled).map(full_name).collect();
+    if !controlled_pods.is_empty() {
+        tracing::warn!(%node, pods = ?controlled_pods, "pods were not moved in time");
+    }
+    if !bare_pods.is_empty() {
+        tracing::warn!(%node, pods = ?bare_pods, "no controller starts these pods again");
+    }
+
+    if purpose != DrainFor::Leave {
+        return DrainEnd::Done;
+    }
+    if let Some(cause) = refused_evictions(remaining) {
+        return DrainEnd::Refused(cause);
+    }
+    stopping_pods(remaining, clock::wall_seconds()).map_or(DrainEnd::Done, DrainEnd::Unfinished)
 }
 
 #[cfg(test)]

@@ -137,17 +137,15 @@ impl Host {
     /// The result of the last pass. The host counts as prepared only for the release of that pass.
     pub(super) fn seen(&self, release: Option<&str>) -> HostSeen {
         let mut seen = self.last_pass.seen.clone();
-        seen.prepared &= self.last_pass.is_for(release);
+        seen.prepared = seen.prepared && self.last_pass.is_for(release);
         seen.closed_ports = self.ports.output.peek(Clone::clone);
         seen
     }
 
     /// What a running k3s needs of this host. `None` until the host is prepared.
     pub(super) fn profile(&self) -> Option<HostRequirements> {
-        self.last_pass
-            .seen
-            .prepared
-            .then(|| HostRequirements { k3s_runs: true, ..self.last_pass.wanted.clone() })
+        let Pass { seen, wanted, .. } = &self.last_pass;
+        seen.prepared.then(|| HostRequirements { k3s_runs: true, ..wanted.clone() })
     }
 
     #[cfg(test)]
@@ -179,13 +177,10 @@ impl Host {
     /// The host's current warnings. A small path MTU is among them but does not lower the class, because it is the
     /// fault of the network between two machines.
     pub(super) fn warnings(&self) -> Vec<Why> {
-        let shortcomings = self
-            .measurements
-            .as_ref()
-            .map(|results| muster_host::list_violated_limits(results, &self.limits));
-        let mut warnings = Vec::from_iter(
-            self.last_pass.tolerated.iter().cloned().chain(shortcomings.into_iter().flatten()),
-        );
+        let mut warnings = self.last_pass.tolerated.clone();
+        if let Some(measurements) = &self.measurements {
+            warnings.extend(muster_host::list_violated_limits(measurements, &self.limits));
+        }
         self.paths.output.peek(|path_mtus| warnings.extend(path_mtus.warnings()));
         for hazard in self.hazards.output.peek(Clone::clone) {
             if warnings.iter().all(|known| known.rule != hazard.rule) {
@@ -197,8 +192,10 @@ impl Host {
 
     pub(super) fn follow_shutdown_period(&mut self, period: Duration) {
         let needed = period.max(DEFAULT_SHUTDOWN_GRACE);
-        self.has_new_shutdown_period |= needed != self.shutdown_period;
-        self.shutdown_period = needed;
+        if needed != self.shutdown_period {
+            self.shutdown_period = needed;
+            self.has_new_shutdown_period = true;
+        }
     }
 
     /// Whether a pass is due: something is wrong or outdated, or k3s starts with another release next.
@@ -221,8 +218,12 @@ impl Host {
         let wanted =
             HostRequirements { k3s_version, ..HostRequirements::of(settings, k3s_runs, muster_runs) };
         self.limits = settings.host.limits;
-        // The pass that starts below applies the new shutdown period. If an older pass still runs, none starts.
-        self.has_new_shutdown_period &= self.job.is_pending();
+        if self.job.is_pending() {
+            return false;
+        }
+
+        // The pass that starts below applies the new shutdown period.
+        self.has_new_shutdown_period = false;
         let limits = self.limits;
         let needs_measuring = self.measured_class().is_none();
         let (state_dir, data_dir) = (settings.state_dir.clone(), settings.k3s.data_dir.clone());
@@ -241,13 +242,12 @@ fn build_pass(plan: &HostPlan, tolerated: Vec<Why>) -> Pass {
         findings.map(|finding| finding.why.clone()).collect()
     };
     let finding = |row: &str| plan.findings.iter().find(|finding| finding.row == row);
+    let firewall_fault = finding("firewall").map(|finding| finding.why.clone());
     let seen = HostSeen {
         prepared: true,
         blocks_all: faults_that_block(Blocks::Everything),
         blocks_server: faults_that_block(Blocks::Server),
-        firewall: finding("firewall")
-            .map(|finding| finding.why.clone())
-            .filter(|why| !tolerated.contains(why)),
+        firewall: firewall_fault.filter(|why| !tolerated.contains(why)),
         ..HostSeen::default()
     };
     let has_old_cgroups =

@@ -85,21 +85,24 @@ impl Sensor for PathSensor {
     const DELAY: Duration = RETRY_DELAY;
 
     async fn read(&mut self, output: &Output<NarrowPaths>) -> Duration {
-        let narrow = || output.peek(|paths| paths.narrow.keys().copied().collect::<BTreeSet<_>>());
-        let suspects = &narrow() & &self.live();
-        // While there are narrow paths, only they are measured.
-        let candidates = if suspects.is_empty() { self.live() } else { suspects };
-        let peers = peers_of_round(&candidates, self.round);
-        self.round = if peers.is_empty() { 0 } else { self.round + 1 };
-        let seen = if peers.is_empty() { Vec::new() } else { (self.measure)(peers).await };
-        // Peers that fell silent meanwhile are no longer listed.
         let live = self.live();
-        output.update(|paths| paths.update(&live, &seen));
-        match self.round {
-            0 => RETRY_DELAY, // There were no peers.
-            _ if narrow().is_empty() => INTERVAL,
-            _ => NARROW_INTERVAL,
+        let narrow: BTreeSet<IpAddr> =
+            output.peek(|paths| paths.narrow.keys().copied().filter(|peer| live.contains(peer)).collect());
+        // While there are narrow paths, only they are measured.
+        let candidates = if narrow.is_empty() { live } else { narrow };
+        if candidates.is_empty() {
+            self.round = 0;
+            output.update(|paths| paths.update(/* live */ &BTreeSet::new(), /* seen */ &[]));
+            return RETRY_DELAY;
         }
+
+        let peers = peers_of_round(&candidates, self.round);
+        self.round += 1;
+        let measured = (self.measure)(peers).await;
+        // Peers may have fallen silent during the measurement.
+        let still_live = self.live();
+        output.update(|paths| paths.update(&still_live, &measured));
+        if output.peek(|paths| paths.narrow.is_empty()) { INTERVAL } else { NARROW_INTERVAL }
     }
 }
 

@@ -34,11 +34,12 @@ pub(crate) fn server_ports(peers: &PeerView, with_etcd: bool) -> Vec<ServerPort>
             claim.proposal.as_ref().is_some_and(|proposal| proposal.certificate.is_some());
         claim.role == Role::Server && (claim.phase == Phase::Serving || runs_provisional_cluster)
     });
-    let ports = || std::iter::once(API_PORT).chain(ETCD_PORTS.into_iter().filter(move |_| with_etcd));
+    let etcd_ports: &[u16] = if with_etcd { &ETCD_PORTS } else { &[] };
+    let ports = [&[API_PORT][..], etcd_ports].concat();
     listening
         .take(SERVER_LIMIT)
         .flat_map(|claim| {
-            ports().map(|port| ServerPort { port, name: claim.name.clone(), address: claim.address })
+            ports.iter().map(|&port| ServerPort { port, name: claim.name.clone(), address: claim.address })
         })
         .collect()
 }
@@ -58,7 +59,7 @@ pub(crate) struct PeerPorts(BTreeMap<ServerPort, PortState>);
 
 impl PeerPorts {
     /// Forgets the ports that are no longer wanted, and returns those that still need a test.
-    pub(crate) fn pending(&mut self, mut wanted: Vec<ServerPort>) -> Vec<ServerPort> {
+    pub(crate) fn set_wanted(&mut self, mut wanted: Vec<ServerPort>) -> Vec<ServerPort> {
         self.0.retain(|port, _| wanted.contains(port));
         wanted.retain(|port| !matches!(self.0.get(port), Some(PortState::Reached)));
         wanted
@@ -131,18 +132,18 @@ mod tests {
     #[test]
     fn a_port_that_was_reached_is_neither_reported_nor_tested_again() {
         let mut ports = failing();
-        assert_eq!(ports.pending(vec![api()]), [api()]);
+        assert_eq!(ports.set_wanted(vec![api()]), [api()]);
         ports.record(api(), &PortAnswer::Open, Instant::ZERO + REPORT_DELAY);
         assert!(
             ports.closed(Instant::ZERO + REPORT_DELAY, "").is_empty()
-                && ports.pending(vec![api()]).is_empty()
+                && ports.set_wanted(vec![api()]).is_empty()
         );
     }
 
     #[test]
     fn a_server_that_fell_silent_is_forgotten() {
         let mut ports = failing();
-        ports.pending(Vec::new());
+        ports.set_wanted(Vec::new());
         assert!(ports.closed(Instant::ZERO + REPORT_DELAY, "").is_empty());
     }
 

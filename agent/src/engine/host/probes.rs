@@ -36,19 +36,15 @@ pub(super) struct HazardSensor {
 
 impl HazardSensor {
     pub(super) fn new(settings: &Settings, wanted: &HostRequirements) -> Self {
-        Self {
-            state_dir: settings.state_dir.clone(),
-            wanted: HostRequirements { k3s_runs: true, ..wanted.clone() },
-        }
+        let wanted = HostRequirements { k3s_runs: true, ..wanted.clone() };
+        Self { state_dir: settings.state_dir.clone(), wanted }
     }
 }
 
 /// The unmet requirements that only cause a warning, such as those that would block a machine where no k3s runs yet.
 pub(super) fn list_hazards(tree: &muster_host::Tree, wanted: &HostRequirements) -> Vec<Why> {
-    list_tolerated_faults(
-        &muster_host::plan(&muster_host::probe_as(tree, muster_host::Scope::Live), wanted),
-        wanted,
-    )
+    let facts = muster_host::probe_as(tree, muster_host::Scope::Live);
+    list_tolerated_faults(&muster_host::plan(&facts, wanted), wanted)
 }
 
 impl Sensor for HazardSensor {
@@ -108,7 +104,7 @@ impl Sensor for PortSensor {
         let is_member = matches!(data, Data::Member { .. });
         let needs_etcd_ports = self.has_etcd && matches!(data, Data::Joining { role: Role::Server, .. });
         let wanted = if is_member { Vec::new() } else { server_ports(&self.view.borrow(), needs_etcd_ports) };
-        let pending = self.ports.pending(wanted);
+        let pending = self.ports.set_wanted(wanted);
         let targets: Vec<ProbeTarget> = pending
             .iter()
             .map(|server| ProbeTarget { host: server.address.to_string(), port: Some(server.port) })

@@ -1,10 +1,10 @@
 //! Fetches the k3s binary in the background. The binary either replaces the installed one, or is "staged": stored
 //! next to it until this machine may restart k3s for an upgrade.
 //!
-//! The `BinaryGoal` is to install a release (`Have`), to stage one (`Prepare`), to leave the binary alone (`Keep`),
+//! The `BinaryGoal` is to install a release (`Install`), to stage one (`Prepare`), to leave the binary alone (`Keep`),
 //! or to install a first binary, for which a local file of any release will do (`First`).
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -156,13 +156,11 @@ impl Fetch {
 
     /// Why k3s stays at the release it has although the configuration names another one.
     pub(crate) fn why_release_is_kept(&self) -> Option<Why> {
-        match &self.goal {
-            Some(BinaryGoal::Keep(why)) => why.clone(),
-            _ => None,
-        }
+        let Some(BinaryGoal::Keep(why)) = &self.goal else { return None };
+        why.clone()
     }
 
-    /// The state of the binary. A failed fetch is retried after its back-off.
+    /// Collects a finished attempt, and returns the state of the binary. A failed fetch is retried after its back-off.
     pub(crate) fn binary(&mut self, now: Instant) -> Binary {
         self.collect_result();
         match &self.goal {
@@ -187,23 +185,22 @@ impl Fetch {
     }
 
     fn collect_result(&mut self) {
-        let result = self.job.poll();
-        let has_panicked =
-            result.is_none() && !self.job.is_pending() && matches!(self.binary, Binary::Fetching { .. });
-        let result =
-            if has_panicked { Some(Err(anyhow!("the attempt ended without a result"))) } else { result };
+        let is_fetching = matches!(self.binary, Binary::Fetching { .. });
+        let result = match self.job.poll() {
+            Some(result) => result,
+            None if !is_fetching || self.job.is_pending() => return,
+            // The job has panicked.
+            None => Err(anyhow!("the attempt ended without a result")),
+        };
         match result {
-            Some(Ok(None)) => (self.binary, self.failures) = (Binary::Wanted, 0),
-            Some(Ok(Some(version))) => {
-                (self.binary, self.version, self.failures) = (Binary::Ready, version, 0)
-            }
-            Some(Err(cause)) => {
+            Ok(None) => (self.binary, self.failures) = (Binary::Wanted, 0),
+            Ok(Some(version)) => (self.binary, self.version, self.failures) = (Binary::Ready, version, 0),
+            Err(cause) => {
                 let pause = MIN_BACKOFF.saturating_mul(1 << self.failures.min(8)).min(MAX_BACKOFF);
                 self.failures += 1;
                 self.retry_at = clock::now() + pause;
                 (self.binary, self.failure_cause) = (Binary::Wanted, format!("{cause:#}"));
             }
-            None => {}
         }
     }
 
@@ -213,14 +210,8 @@ impl Fetch {
 
     /// The release that is staged, and waits for this server's restart.
     pub(crate) fn staged_release(&self) -> Option<&str> {
-        match &self.goal {
-            Some(BinaryGoal::Prepare(version))
-                if self.binary == Binary::Ready && *version == self.version =>
-            {
-                Some(version)
-            }
-            _ => None,
-        }
+        let Some(BinaryGoal::Prepare(version)) = &self.goal else { return None };
+        (self.binary == Binary::Ready && *version == self.version).then_some(version)
     }
 
     /// Starts an attempt, unless one is running. The binary of `running_release` is kept, for a rollback.
@@ -228,7 +219,6 @@ impl Fetch {
         if matches!(self.binary, Binary::Fetching { .. } | Binary::Ready) {
             return;
         }
-        let accepts_any_local_release = matches!(self.goal, Some(BinaryGoal::First(_)));
         let k3s = match &self.goal {
             Some(
                 BinaryGoal::Install(version) | BinaryGoal::Prepare(version) | BinaryGoal::First(version),
@@ -236,59 +226,26 @@ impl Fetch {
             Some(BinaryGoal::Keep(_)) => return,
             None => settings.clone(),
         };
-        let skips_mirror = k3s.sources != settings.sources;
         self.version.clone_from(&k3s.version);
         self.binary = Binary::Fetching { progress: "looking at the sources".to_owned() };
-        let is_staging = matches!(self.goal, Some(BinaryGoal::Prepare(_)));
-        let target = if is_staging { kept::path(&paths.binary, &k3s.version) } else { paths.binary.clone() };
-        let lock_file = paths.state_dir.join(INSTALL_LOCK);
         self.progress.send_replace(Progress::default());
-        let progress = self.progress.clone();
-        let (wanted, binary, data_dir) = (k3s.version.clone(), target.clone(), paths.data_dir.clone());
-        // Returns whether the wanted binary is now in place, so that no download is needed.
-        let reuse_local_binary = move || {
-            // A staged binary needs no check, because it was verified before it got its final name.
-            if is_staging {
-                return Ok(fs::known_there(&binary).into_result()?.is_some());
-            }
-            // Swap in the wanted release if a copy is on disk. Otherwise save the running one before the download.
-            let to_keep = running_release.filter(|release| *release != wanted);
-            if kept::swap_in_staged(&binary, &data_dir, to_keep.as_deref(), &wanted)? {
-                return Ok(true);
-            }
-            to_keep.map_or(Ok(()), |release| kept::keep(&binary, &data_dir, &release))?;
-            Ok::<bool, FsError>(false)
-        };
-        let (paths, has_replaced_broken) = (paths.clone(), Arc::clone(&self.has_replaced_broken));
-        let peers = self.peers.clone();
         self.cancel_signal = Arc::default();
-        let cancellation = await_cancellation(Arc::clone(&self.cancel_signal), progress.subscribe());
-        self.job.begin(&self.wake, async move {
-            if tokio::task::spawn_blocking(reuse_local_binary).await?? {
-                RunBinary.relabel(&target).await;
-                tracing::info!(version = %k3s.version, beside = is_staging, "this k3s was here already");
-                return Ok(Some(k3s.version));
-            }
-            let arch = Arch::here().context("k3s has no release for this machine's CPU architecture")?;
-            let wanted = WantedBinary { settings: &k3s, accepts_any_local_release, target: &target, lock: &lock_file, arch };
-            let is_broken = !is_staging
-                && fs::known_there(&target).assume_absent("at worst, the replacement is not counted as a repair").is_some()
-                && RunBinary.version_line(&target).await.is_err();
-            let installed = tokio::select! {
-                biased;
-                () = cancellation => return Ok(None),
-                installed = fetch::install_with_peers(&wanted, Some(&peers), &RunBinary, &progress) => installed,
-            };
-            let installed = if skips_mirror { installed.context(MIRROR_SKIPPED)? } else { installed? };
-            if is_broken && matches!(installed, Installed::Done { .. }) {
-                has_replaced_broken.store(true, Ordering::Relaxed);
-            }
-            tracing::info!(?installed, "k3s binary in place");
-            if !is_staging {
-                task::spawn(unpacked::unpack_first(paths));
-            }
-            Ok(Some(installed.version().to_owned()))
-        });
+
+        let is_staging = matches!(self.goal, Some(BinaryGoal::Prepare(_)));
+        let attempt = Attempt {
+            is_staging,
+            target: if is_staging { kept::path(&paths.binary, &k3s.version) } else { paths.binary.clone() },
+            accepts_any_local_release: matches!(self.goal, Some(BinaryGoal::First(_))),
+            skips_mirror: k3s.sources != settings.sources,
+            release_to_keep: running_release.filter(|release| *release != k3s.version),
+            k3s,
+            paths: paths.clone(),
+            peers: self.peers.clone(),
+            progress: self.progress.clone(),
+            has_replaced_broken: Arc::clone(&self.has_replaced_broken),
+        };
+        let cancellation = await_cancellation(Arc::clone(&self.cancel_signal), self.progress.subscribe());
+        self.job.begin(&self.wake, attempt.run(cancellation));
     }
 
     pub(crate) fn note_binary_missing(&mut self) {
@@ -296,6 +253,80 @@ impl Fetch {
             self.binary = Binary::Wanted;
         }
     }
+}
+
+/// One attempt to put the binary of `k3s.version` at `target`.
+#[derive(Clone)]
+struct Attempt {
+    k3s: K3sSettings,
+    target: PathBuf,
+    is_staging: bool,
+    accepts_any_local_release: bool,
+    skips_mirror: bool,
+    release_to_keep: Option<String>,
+    paths: Paths,
+    peers: Peers,
+    progress: watch::Sender<Progress>,
+    has_replaced_broken: Arc<AtomicBool>,
+}
+
+impl Attempt {
+    async fn run(self, cancellation: impl Future<Output = ()>) -> anyhow::Result<Option<String>> {
+        let attempt = self.clone();
+        if tokio::task::spawn_blocking(move || attempt.reuse_local_binary()).await?? {
+            RunBinary.relabel(&self.target).await;
+            let version = self.k3s.version;
+            tracing::info!(%version, beside = self.is_staging, "this k3s was here already");
+            return Ok(Some(version));
+        }
+
+        let wanted = WantedBinary {
+            settings: &self.k3s,
+            accepts_any_local_release: self.accepts_any_local_release,
+            target: &self.target,
+            lock: &self.paths.state_dir.join(INSTALL_LOCK),
+            arch: Arch::here().context("k3s has no release for this machine's CPU architecture")?,
+        };
+        let was_broken = !self.is_staging && is_broken(&self.target).await;
+        let installed = tokio::select! {
+            biased;
+            () = cancellation => return Ok(None),
+            end = fetch::install_with_peers(&wanted, Some(&self.peers), &RunBinary, &self.progress) => end,
+        };
+        let installed = if self.skips_mirror { installed.context(MIRROR_SKIPPED)? } else { installed? };
+
+        if was_broken && matches!(installed, Installed::Done { .. }) {
+            self.has_replaced_broken.store(true, Ordering::Relaxed);
+        }
+        tracing::info!(?installed, "k3s binary in place");
+        if !self.is_staging {
+            task::spawn(unpacked::unpack_first(self.paths));
+        }
+        Ok(Some(installed.version().to_owned()))
+    }
+
+    /// Puts a copy from the local disk in place, and returns whether there was one. If not, it saves the running
+    /// release's binary, which the download will replace.
+    fn reuse_local_binary(&self) -> Result<bool, FsError> {
+        // A staged binary needs no check, because it was verified before it got its final name.
+        if self.is_staging {
+            return Ok(fs::known_there(&self.target).into_result()?.is_some());
+        }
+        let data_dir = &self.paths.data_dir;
+        if kept::swap_in_staged(&self.target, data_dir, self.release_to_keep.as_deref(), &self.k3s.version)? {
+            return Ok(true);
+        }
+        if let Some(release) = &self.release_to_keep {
+            kept::keep(&self.target, data_dir, release)?;
+        }
+        Ok(false)
+    }
+}
+
+/// Whether the binary exists, but cannot run.
+async fn is_broken(binary: &Path) -> bool {
+    let found = fs::known_there(binary).assume_absent("at worst, the replacement is not counted as a repair");
+    found.is_some() && RunBinary.version_line(binary).await.is_err()
 }
 
 /// Stages a binary that has passed its rehearsal (a test run in a sandbox), so that no machine downloads it again.
@@ -306,12 +337,9 @@ pub(crate) async fn stage_rehearsed(
     verified: &Installed,
 ) -> anyhow::Result<()> {
     let sha256 = Some(verified.sha256().to_string());
+    let sources = vec![BinarySource::Path(binary.into())];
     let wanted = WantedBinary {
-        settings: &K3sSettings {
-            sources: vec![BinarySource::Path(binary.into())],
-            sha256,
-            ..settings.clone()
-        },
+        settings: &K3sSettings { sources, sha256, ..settings.clone() },
         accepts_any_local_release: false,
         target: &kept::path(&paths.binary, &settings.version),
         lock: &paths.state_dir.join(INSTALL_LOCK),

@@ -180,10 +180,8 @@ impl K3s {
 
     /// This machine's Node, by the last probe.
     pub(crate) fn node(&self) -> Known<&NodeInfo> {
-        self.facts()
-            .and_then(|facts| facts.endpoints.yes())
-            .map(|live| live.node.as_ref())
-            .unwrap_or_default()
+        let endpoints = self.facts().and_then(|facts| facts.endpoints.yes());
+        endpoints.map(|live| live.node.as_ref()).unwrap_or_default()
     }
 
     /// Whether k3s is Ready, Muster runs it, and no repair is under way.
@@ -206,20 +204,25 @@ impl K3s {
         self.forget_facts();
     }
 
-    /// Probes when due: several times a second while k3s comes up, and then once per planned tick. The
-    /// interval is a little shorter than a tick, so that no tick just misses it.
-    pub(super) async fn refresh(&mut self, now: Instant, record: &Record) {
-        let is_healthy = || self.facts().is_some_and(|facts| facts.node_ready() == Known::Yes(true));
-        let interval = match &record.data {
+    /// Several times a second while k3s comes up, and then once per planned tick. That interval is a little shorter
+    /// than a tick, so that no tick just misses it.
+    fn probe_interval(&self, record: &Record) -> Duration {
+        let is_ready = self.facts().is_some_and(|facts| facts.node_ready() == Known::Yes(true));
+        match &record.data {
             Data::None => Duration::from_secs(2),
-            Data::Member { .. } if record.served && is_healthy() => {
+            Data::Member { .. } if record.served && is_ready => {
                 self.tick_interval.max(Duration::from_secs(1)) * 4 / 5
             }
             _ => Duration::from_millis(400),
-        };
-        if self.facts.as_ref().is_some_and(|(at, _)| now - *at < interval) {
+        }
+    }
+
+    /// Probes k3s if that is due, and updates everything that is derived from the probe.
+    pub(super) async fn refresh(&mut self, now: Instant, record: &Record) {
+        if self.probed_at().is_some_and(|at| now - at < self.probe_interval(record)) {
             return;
         }
+
         let on_disk_before = Started::from_current_files(&self.paths);
         // Check the mounts before the data, so that a disk that arrives in between does not look mounted and
         // empty.
@@ -231,6 +234,7 @@ impl K3s {
         if facts.binary.is_absent() {
             self.fetch.note_binary_missing();
         }
+
         let role = match &record.data {
             Data::Joining { role, .. } | Data::Member { role, .. } => K3sRole::of(*role),
             _ => None,
@@ -240,6 +244,7 @@ impl K3s {
         self.last_run.update(now, role.map(|role| Reading { role, unit: facts.unit(role), is_voter, log }));
         // Count the pause from the end of the probe, so that slow probes do not run back to back.
         self.facts = Some((clock::now(), facts));
+
         let on_disk = Started::from_current_files(&self.paths);
         // The probed release is dropped if the binary was replaced during the probe.
         let release = self.installed().map(str::to_owned);
@@ -345,25 +350,32 @@ impl K3s {
 
     /// The running and the staged release, and the settings that changed since k3s started, where known.
     fn compare_with_start(&self) -> (ReleaseSeen, Vec<String>) {
-        let node = self.facts().and_then(|facts| facts.endpoints.yes()?.node.yes());
-        let at_start_and_now = Started::read(&self.paths).zip(self.on_disk.0.as_ref());
-        let is_same_binary = at_start_and_now.as_ref().map(|(started, now)| started.has_same_binary(now));
-        let installed = self.installed().map(str::to_owned);
+        let installed = self.installed();
+        let mut running = None;
+        // `None` if the fingerprint of k3s's start, or that of the current files, is unknown.
+        let mut is_same_binary = None;
+        let mut changed_settings = Vec::new();
+        if let (Some(at_start), Some(on_disk)) = (Started::read(&self.paths), &self.on_disk.0) {
+            let is_same = at_start.has_same_binary(on_disk);
+            running = if is_same { installed.map(str::to_owned) } else { at_start.release(&self.paths) };
+            is_same_binary = Some(is_same);
+            changed_settings = at_start.list_changes(on_disk);
+        }
         // The Node is the last resort, because it may report the previous release for a while.
-        let release_at_start =
-            || at_start_and_now.as_ref().and_then(|(started, _)| started.release(&self.paths));
-        let runs = match is_same_binary {
-            Some(true) => installed.clone(),
-            _ => release_at_start()
-                .or_else(|| Some(Release::strip_suffixes(node?.kubelet_version.as_deref()?).to_owned())),
+        if running.is_none() && is_same_binary != Some(true) {
+            let reported = self.node().yes().and_then(|node| node.kubelet_version.clone());
+            running = reported.map(|version| Release::strip_suffixes(&version).to_owned());
+        }
+
+        // A release that waits for a restart is either staged next to the binary, or has already replaced it.
+        let staged = self.fetch.staged_release().filter(|staged| running.as_deref() != Some(*staged));
+        let replacement = match (installed, &running) {
+            (Some(release), Some(running)) if Release::parse(release) != Release::parse(running) => installed,
+            _ => None,
         };
-        let differs = |next: &String| runs.as_deref().and_then(Release::parse) != Release::parse(next);
-        let installed_next = installed.filter(|next| runs.is_some() && differs(next));
-        let is_binary_replaced = is_same_binary.map_or(installed_next.is_some(), |is_same| !is_same);
-        let staged_next = self.fetch.staged_release().filter(|next| runs.as_deref() != Some(next));
-        let next = staged_next.map(str::to_owned).or(installed_next);
-        let changed = at_start_and_now.map(|(started, now)| started.list_changes(now)).unwrap_or_default();
-        (ReleaseSeen { running: runs, staged: next, is_binary_replaced }, changed)
+        let is_binary_replaced = is_same_binary.map_or(replacement.is_some(), |is_same| !is_same);
+        let staged = staged.or(replacement).map(str::to_owned);
+        (ReleaseSeen { running, staged, is_binary_replaced }, changed_settings)
     }
 
     /// Reports a value in k3s's own files that Muster's settings lack, which keeps this machine from creating a
@@ -398,31 +410,27 @@ impl K3s {
 
     /// Warnings about changes that other tools made to k3s's services.
     pub(super) fn warn_of_foreign_services(&self) -> impl Iterator<Item = Why> + use<> {
-        let foreign = self.facts().and_then(|facts| facts.competing_service);
-        let foreign = foreign.map(|role| {
+        let competing_role = self.facts().and_then(|facts| facts.competing_service);
+        let competing = competing_role.map(|role| {
+            let service = role.service();
+            let disable = format!("systemctl disable --now {service}");
             Why::new(
                 Rule::K3sServiceForeign,
-                format!(
-                    "another tool has installed {}.service, and this machine is not a k3s {role}",
-                    role.service()
-                ),
-                format!(
-                    "take it out of service: systemctl disable --now {}. To upgrade k3s: muster upgrade k3s",
-                    role.service()
-                ),
+                format!("another tool has installed {service}.service, and this machine is not a k3s {role}"),
+                format!("take it out of service: {disable}. To upgrade k3s: muster upgrade k3s"),
             )
         });
-        foreign.into_iter().chain(foreign_service::warn_of_replaced_service(&self.paths))
+        competing.into_iter().chain(foreign_service::warn_of_replaced_service(&self.paths))
     }
 
     /// Warns if the configured release is newer than the cluster's. An older one is normal after `muster upgrade k3s`.
     fn warn_of_ignored_version(&self) -> Option<Why> {
-        let configured = self.settings.is_version_explicit.then_some(&*self.settings.version)?;
-        let actual = self.release().filter(|actual| Release::parse(actual) < Release::parse(configured))?;
-        // `warnings` already reports this reason.
-        if self.fetch.why_release_is_kept().is_some() {
+        // If there is a reason why the release is kept, `warnings` already reports that.
+        if !self.settings.is_version_explicit || self.fetch.why_release_is_kept().is_some() {
             return None;
         }
+        let configured = &*self.settings.version;
+        let actual = self.release().filter(|actual| Release::parse(actual) < Release::parse(configured))?;
         Some(Why::new(
             Rule::K3sVersionOverruled,
             format!("k3s.version is {configured} on this machine, and its cluster has {actual}"),

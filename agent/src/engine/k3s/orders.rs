@@ -111,10 +111,8 @@ impl K3s {
     /// Stops and disables the service of a former role. The data stays for the new role.
     pub(crate) async fn retire(&mut self, role: K3sRole) -> Outcome {
         self.forget_current_run();
-        to_outcome([
-            self.init.disable(role.service()).await,
-            self.init.stop(role.service(), STOP_TIMEOUT).await,
-        ])
+        let service = role.service();
+        to_outcome([self.init.disable(service).await, self.init.stop(service, STOP_TIMEOUT).await])
     }
 
     /// Restarts k3s, with the staged release if `upgrades`. The gate checks this start like any other.
@@ -137,10 +135,8 @@ impl K3s {
         }
         self.forget_facts();
         self.last_run.forget();
-        Ok(to_outcome([
-            self.init.stop(role.service(), STOP_TIMEOUT).await,
-            self.init.start(role.service()).await,
-        ]))
+        let service = role.service();
+        Ok(to_outcome([self.init.stop(service, STOP_TIMEOUT).await, self.init.start(service).await]))
     }
 
     /// Removes k3s's configuration before `discard` moves its data, so that an accidental start creates no cluster.

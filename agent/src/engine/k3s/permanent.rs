@@ -77,9 +77,8 @@ impl K3s {
 
     /// Resets in `settings` the changes that need more than a restart, and returns a warning for each.
     pub(crate) fn revert_permanent_changes(&self, settings: &mut K3sSettings, role: K3sRole) -> Vec<Why> {
-        self.permanent
-            .as_ref()
-            .map_or_else(Vec::new, |permanent| held::hold(permanent.flags(), settings, role, &self.paths))
+        let Some(permanent) = &self.permanent else { return Vec::new() };
+        held::hold(permanent.flags(), settings, role, &self.paths)
     }
 
     pub(crate) fn permanent(&self) -> Option<&Permanent> {
@@ -120,10 +119,8 @@ impl K3s {
         let k3s_token_file = self.paths.data_dir.join("server/token");
         let muster_token_file = self.paths.token_file(K3sRole::Server);
         let modified_at = |path: &Path| {
-            fs::known_metadata(path)
-                .assume_absent("an unreadable file of Muster's then counts as older")?
-                .modified()
-                .ok()
+            let metadata = fs::known_metadata(path);
+            metadata.assume_absent("an unreadable file of Muster's then counts as older")?.modified().ok()
         };
         // A token in k3s's file that Muster has never had was rotated behind Muster's back.
         let token = fs::known_text(&k3s_token_file);

@@ -82,7 +82,8 @@ impl Sensor for FileCheck {
         let found = find(&self.paths, self.scope).await;
         let took = clock::now() - began;
 
-        if output.peek(|published| self.confirm_reading(&found, published, took)) {
+        let is_confirmed = output.peek(|published| self.record_reading(&found, published, took));
+        if is_confirmed {
             output.publish(found);
         }
         self.interval
@@ -90,8 +91,8 @@ impl Sensor for FileCheck {
 }
 
 impl FileCheck {
-    /// Returns whether a reading is confirmed, and sets the interval before the next one.
-    fn confirm_reading(&mut self, found: &DamageSeen, published: &DamageSeen, took: Duration) -> bool {
+    /// Remembers a reading, and sets the interval before the next one. Returns whether the reading is confirmed.
+    fn record_reading(&mut self, found: &DamageSeen, published: &DamageSeen, took: Duration) -> bool {
         // The files of a starting k3s keep changing, so a new result must be seen twice. A return to the published
         // result needs no second reading.
         let is_confirmed = *found == self.last || found == published;
@@ -148,56 +149,72 @@ impl K3s {
     /// Runs the check while this machine's k3s should work. A healthy start reads only small files.
     pub(crate) fn check_files(&mut self, now: Instant, record: &Record) {
         let Some(facts) = self.facts() else { return };
+        let Some(role) = self.find_role_to_check(record) else {
+            self.fetch.has_replaced_broken.store(false, Ordering::Relaxed);
+            if self.file_check_scope.take().is_some() {
+                self.file_check.stop();
+            }
+            return;
+        };
         let is_ready = facts.node_ready() == Known::Yes(true);
-        let role =
-            if record.pending_adoption_step().is_some() { None } else { record.role().and_then(K3sRole::of) };
-        let unit = role.and_then(|role| facts.unit(role).yes());
-        let has_restarted = unit.is_some_and(|unit| unit.restarts > 0 || unit.sub == "auto-restart");
+        let has_restarted =
+            facts.unit(role).yes().is_some_and(|unit| unit.restarts > 0 || unit.sub == "auto-restart");
         let cannot_run = facts.binary.yes().is_some_and(|binary| binary.version.is_unknown());
-        let is_left_alone = self.last_run.is_stopped_by_hand() || self.missing_mount.is_some();
-        let should_check = role.is_some() && !is_left_alone && !self.runtime_repair.is_running();
-        if is_ready || !should_check {
+        if is_ready {
             self.fetch.has_replaced_broken.store(false, Ordering::Relaxed);
         }
+
         // The scope only widens until k3s's readiness changes, and then starts over.
-        let same_readiness = self.file_check_scope.filter(|(_, scope)| scope.is_ready == is_ready);
-        let (since, last_scope) = same_readiness.unwrap_or((now, Scope::default()));
+        let (since, last_scope) = match self.file_check_scope {
+            Some((since, scope)) if scope.is_ready == is_ready => (since, scope),
+            _ => (now, Scope::default()),
+        };
         let has_crashed = last_scope.has_crashed || (has_restarted && !is_ready);
-        let is_first_crash = has_crashed && !last_scope.has_crashed;
-        // Refetch a binary that cannot run, because its checksum is otherwise compared only when Muster starts.
-        if should_check && cannot_run && is_first_crash {
-            self.fetch.note_binary_missing();
-        }
         let start_allowance =
             START_ALLOWANCE + muster_core::k3s::damage::time_to_load(damage::etcd_bytes(&self.paths));
         let reads_large_files = last_scope.reads_large_files || has_crashed || now - since >= start_allowance;
         let scope =
             Scope { is_member_server: record.is_member_server(), reads_large_files, is_ready, has_crashed };
-        let last = std::mem::replace(&mut self.file_check_scope, should_check.then_some((since, scope)));
-        let has_scope_changed = last != self.file_check_scope;
+
+        // Refetch a binary that cannot run, because its checksum is otherwise compared only when Muster starts.
+        let is_first_crash = has_crashed && !last_scope.has_crashed;
+        if cannot_run && is_first_crash {
+            self.fetch.note_binary_missing();
+        }
+
+        let has_scope_changed = self.file_check_scope != Some((since, scope));
         if has_scope_changed {
+            self.file_check_scope = Some((since, scope));
             self.file_check.stop();
         }
         let paths = &self.paths;
-        self.file_check.run_if(should_check, || FileCheck {
+        self.file_check.run_if(true, || FileCheck {
             paths: paths.clone(),
             scope,
             last: DamageSeen::default(),
             interval: CONFIRM_DELAY,
         });
+
         // Copy the node's password while it is known to work, so that a damaged one can be restored.
-        let has_become_ready = is_ready && should_check && has_scope_changed;
-        if has_become_ready
-            && let Some(role) = role
-            && let Err(error) = damage::copy_password(paths, role)
-        {
+        let has_become_ready = is_ready && has_scope_changed;
+        if has_become_ready && let Err(error) = damage::copy_password(paths, role) {
             tracing::warn!(error = %chain(&error), "the node's password could not be copied");
         }
+    }
+
+    /// This machine's role. `None` while its k3s is not Muster's to repair, or is not expected to run.
+    fn find_role_to_check(&self, record: &Record) -> Option<K3sRole> {
+        let is_left_alone = record.pending_adoption_step().is_some()
+            || self.last_run.is_stopped_by_hand()
+            || self.missing_mount.is_some()
+            || self.runtime_repair.is_running();
+        if is_left_alone { None } else { record.role().and_then(K3sRole::of) }
     }
 
     pub(super) fn damage(&self, now: Instant, record: &Record) -> DamageSeen {
         // A removed server has no role until it joins again, but it has moved (`discarded`) its old data aside.
         let has_had_data = record.role().is_some() || record.discarded > 0;
+        let should_be_writable = has_had_data && self.missing_mount.is_none();
         let now_unix = clock::wall_seconds();
         let repairs = read_history(&self.paths.state_dir, now_unix);
         let is_recent =
@@ -222,9 +239,7 @@ impl K3s {
             etcd_bytes: damage::etcd_bytes(&self.paths),
             copied_bytes: if is_starting { damage::measure_copies(&self.paths) } else { 0 },
             is_healing_off: self.is_healing_off,
-            is_read_only: has_had_data
-                && self.missing_mount.is_none()
-                && data.is_ok_and(|data| is_read_only(&data)),
+            is_read_only: should_be_writable && data.is_ok_and(|data| is_read_only(&data)),
             ..found
         }
     }
@@ -310,12 +325,12 @@ mod tests {
         let mut check =
             FileCheck { paths, scope: Scope::default(), last: whole.clone(), interval: CONFIRM_DELAY };
 
-        assert!(!check.confirm_reading(&changing, &whole, took));
-        assert!(check.confirm_reading(&whole, &whole, took));
+        assert!(!check.record_reading(&changing, &whole, took));
+        assert!(check.record_reading(&whole, &whole, took));
         assert_eq!(check.interval, took * 10);
 
-        assert!(!check.confirm_reading(&changing, &whole, took));
-        assert!(check.confirm_reading(&changing, &whole, took));
+        assert!(!check.record_reading(&changing, &whole, took));
+        assert!(check.record_reading(&changing, &whole, took));
     }
 
     #[test]

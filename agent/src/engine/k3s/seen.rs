@@ -20,11 +20,12 @@ use muster_sys::edge::systemd::UnitState;
 use super::K3s;
 
 impl K3s {
+    /// Collects the results of a finished repair or fetch, and returns the facts for this tick.
     pub(crate) fn seen(&mut self, now: Instant, record: &Record) -> K3sSeen {
         self.runtime_repair.collect_result();
         let binary = self.fetch.binary(now);
         let Some(facts) = self.facts() else { return K3sSeen { binary, ..K3sSeen::default() } };
-        let mut seen = seen(facts, binary);
+        let mut seen = to_k3s_seen(facts, binary);
         seen.stopped_by_hand = self.last_run.is_stopped_by_hand();
         seen.damage = self.damage(now, record);
         seen.missing_mount = self.missing_mount.clone();
@@ -41,15 +42,16 @@ impl K3s {
         }
         let node = facts.endpoints.yes().and_then(|endpoints| endpoints.node.yes());
         seen.not_ready = node.and_then(|node| node.not_ready_message.clone());
-        // Each of these faults goes to the front of the list.
-        seen.faults
-            .splice(0..0, node.and_then(|node| find_missing_cni(&self.settings.flannel_backend, node)));
-        let refused = find_gate_refusal(facts, record, &self.paths).map(K3sFault::Gated);
-        seen.faults.splice(0..0, refused);
+
+        // These faults are listed before those that the probe has found.
+        let mut faults = Vec::new();
         if seen.ready != Known::Yes(true) {
-            seen.faults
-                .splice(0..0, unreadable::list_k3s_faults(&self.paths).into_iter().map(K3sFault::Unreadable));
+            faults.extend(unreadable::list_k3s_faults(&self.paths).into_iter().map(K3sFault::Unreadable));
         }
+        faults.extend(find_gate_refusal(facts, record, &self.paths).map(K3sFault::Gated));
+        faults.extend(node.and_then(|node| find_missing_cni(&self.settings.flannel_backend, node)));
+        faults.append(&mut seen.faults);
+        seen.faults = faults;
         seen
     }
 
@@ -85,7 +87,7 @@ pub(crate) fn to_member_seen(member: &ListedMember) -> MemberSeen {
     }
 }
 
-fn unit(state: &Known<UnitState>) -> Known<UnitSeen> {
+fn to_unit_seen(state: &Known<UnitState>) -> Known<UnitSeen> {
     let seen = |state: &UnitState| match state.active.as_str() {
         // systemd calls a unit "activating" while the gate holds it back.
         "activating" if state.is_down() => UnitSeen::Inactive,
@@ -98,7 +100,7 @@ fn unit(state: &Known<UnitState>) -> Known<UnitSeen> {
     state.as_ref().map(seen).or_else(|| Known::Yes(UnitSeen::Inactive))
 }
 
-fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
+fn to_k3s_seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
     let disk = &facts.disk;
     let healthy = facts.endpoints.as_ref().and_then(|endpoints| endpoints.etcd_healthy.clone());
     let members = facts.endpoints.as_ref().and_then(|endpoints| endpoints.members.as_ref());
@@ -119,8 +121,8 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
         .and_then(|config| if config.by_muster { Known::Yes(config) } else { Known::Absent });
     K3sSeen {
         binary,
-        server_unit: unit(&facts.server_unit),
-        agent_unit: unit(&facts.agent_unit),
+        server_unit: to_unit_seen(&facts.server_unit),
+        agent_unit: to_unit_seen(&facts.agent_unit),
         server_data: any_there([disk.wal.clone(), disk.sqlite.clone(), disk.ca.as_ref().map(drop)]),
         agent_data: disk.kubelet_certificate.clone(),
         disk_ca: disk.ca.clone(),

@@ -145,17 +145,17 @@ impl Supervisors {
         }
     }
 
-    /// The hashes of the CAs that machines serve. If this cluster has rotated its CA, `permanent` maps the new CA to
-    /// the first one, which the certificate names.
+    /// Drops expired answers, and returns the hash of the CA that each machine serves. If this cluster has rotated its
+    /// CA, `permanent` maps the new CA to the first one, which the certificate names.
     pub(crate) fn checks(
         &mut self,
         now: Instant,
         permanent: Option<&Permanent>,
     ) -> BTreeMap<IpAddr, Known<CaHash>> {
         self.checks.retain(|_, (at, _)| now - *at < ANSWER_LIFETIME);
-        let hash = |bundle: &CaBundle| {
-            let hash = bundle.hash().clone();
-            permanent.map_or_else(|| hash.clone(), |permanent| permanent.to_first_ca(hash.clone()))
+        let hash = |bundle: &CaBundle| match permanent {
+            Some(permanent) => permanent.to_first_ca(bundle.hash().clone()),
+            None => bundle.hash().clone(),
         };
         self.checks.iter().map(|(address, (_, served))| (*address, served.as_ref().map(hash))).collect()
     }

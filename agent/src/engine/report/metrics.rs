@@ -90,10 +90,8 @@ fn build_handler(shown: watch::Receiver<Option<ShownStatus>>, port: u16) -> Hand
 
 fn answer(method: &Method, path: &str, render: impl FnOnce() -> String) -> Response<Body> {
     if path != PATH {
-        return response(
-            StatusCode::NOT_FOUND,
-            format!("there is nothing here; the metrics are at {PATH}\n"),
-        );
+        let text = format!("there is nothing here; the metrics are at {PATH}\n");
+        return response(StatusCode::NOT_FOUND, text);
     }
     let (mut answer, header, value) = match *method {
         Method::GET | Method::HEAD => (response(StatusCode::OK, render()), CONTENT_TYPE, PROMETHEUS_TEXT),

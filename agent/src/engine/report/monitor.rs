@@ -70,16 +70,20 @@ impl Monitor {
     }
 
     fn note_result(&mut self, result: anyhow::Result<()>) {
-        self.failures_left = if result.is_ok() { MAX_FAILURES } else { self.failures_left.saturating_sub(1) };
-        let lasting_error = if self.failures_left == 0 { result.err() } else { None };
-        self.fault = lasting_error.map(|cause| {
-            Why::new(
+        let Err(cause) = result else {
+            self.failures_left = MAX_FAILURES;
+            self.fault = None;
+            return;
+        };
+        self.failures_left = self.failures_left.saturating_sub(1);
+        if self.failures_left == 0 {
+            self.fault = Some(Why::new(
                 Rule::MonitorNotReached,
                 format!("the monitor gets no reports: {cause:#}"),
                 "check the URL in monitor-url-file, and that this server reaches it. Muster tries \
                  again every minute",
-            )
-        });
+            ));
+        }
     }
 }
 
@@ -103,18 +107,13 @@ fn build_request(mut url: Url, report: &MonitorReport) -> (Method, Url, Option<V
     // Uptime Kuma reads the query, and its older versions take only GET. The URL that an operator copies
     // from it already has `status`, `msg` and `ping`, so those parameters are dropped.
     if url.path().contains("/api/push/") {
-        let is_replaced =
-            |pair: &&str| ["", "status", "msg", "ping"].contains(&pair.split('=').next().unwrap_or(""));
-        let other_params: String = url
-            .query()
-            .unwrap_or("")
-            .split('&')
-            .filter(|pair| !is_replaced(pair))
-            .flat_map(|pair| [pair, "&"])
-            .collect();
+        let is_kept = |param: &&str| !matches!(param.split('=').next(), Some("" | "status" | "msg" | "ping"));
+        let mut params: Vec<String> =
+            url.query().unwrap_or_default().split('&').filter(is_kept).map(str::to_owned).collect();
 
         let status = if report.needs_person { "down" } else { "up" };
-        url.set_query(Some(&format!("{other_params}status={status}&msg={}", url_encoded(&report.message))));
+        params.push(format!("status={status}&msg={}", url_encoded(&report.message)));
+        url.set_query(Some(&params.join("&")));
         return (Method::GET, url, None);
     }
 

@@ -104,11 +104,12 @@ fn parse_kill(line: &str) -> Option<(Instant, String)> {
         return None;
     }
 
-    let seconds = head.split_once('[')?.1.split_once('.')?.0.trim().parse().ok()?;
-    Some((
-        Instant::from_secs(seconds),
-        field("task=")?.chars().filter(|letter| !letter.is_control()).collect(),
-    ))
+    // The line begins with the time since the boot, as in `[ 1234.567890]`.
+    let (_, timestamp) = head.split_once('[')?;
+    let (seconds, _) = timestamp.split_once('.')?;
+    let killed_at = Instant::from_secs(seconds.trim().parse().ok()?);
+    let victim = field("task=")?.replace(char::is_control, "");
+    Some((killed_at, victim))
 }
 
 /// Tracks crashes of k3s, and which of them coincide with a memory shortage.
@@ -131,18 +132,21 @@ impl K3sDeaths {
             }
         }
 
+        let Some(crashed_at) = self.last_crash_at else { return };
         let signs = [shortage.last_kill.as_ref().map(|(at, _)| *at), shortage.last_hint_at];
-        let near_sign = |died: &Instant| signs.iter().flatten().any(|at| at.abs_diff(*died) <= CAUSE_WINDOW);
-        self.last_oom_crash_at = self.last_oom_crash_at.max(self.last_crash_at.filter(near_sign));
+        if signs.iter().flatten().any(|at| at.abs_diff(crashed_at) <= CAUSE_WINDOW) {
+            self.last_oom_crash_at = self.last_oom_crash_at.max(Some(crashed_at));
+        }
     }
 
     pub(crate) fn status(&self, now: Instant, shortage: &Shortage) -> Option<StatusOutOfMemory> {
         let is_recent = |at: &Instant| now - *at < REPORT_PERIOD;
         let (killed_at, victim) = shortage.last_kill.clone().filter(|(at, _)| is_recent(at)).unzip();
-        let died_at = self.last_oom_crash_at.filter(is_recent);
+        let crashed_at = self.last_oom_crash_at.filter(is_recent);
+        let latest_at = killed_at.max(crashed_at)?;
 
-        let seconds = (now - killed_at.max(died_at)?).as_secs();
-        Some(StatusOutOfMemory { seconds, victim, has_k3s_died: died_at.is_some() })
+        let seconds = (now - latest_at).as_secs();
+        Some(StatusOutOfMemory { seconds, victim, has_k3s_died: crashed_at.is_some() })
     }
 }
 

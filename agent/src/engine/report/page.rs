@@ -17,9 +17,8 @@ pub(crate) fn answer<T>(
     page: impl FnOnce() -> Option<String>,
 ) -> Response<Body> {
     if !client_address(request).is_some_and(is_local_address) {
-        let advice = format!(
-            "ssh -L {port}:127.0.0.1:{port} MACHINE, then open http://127.0.0.1:{port}/ in your browser"
-        );
+        let tunnel = format!("ssh -L {port}:127.0.0.1:{port} MACHINE");
+        let advice = format!("{tunnel}, then open http://127.0.0.1:{port}/ in your browser");
         let line = format!("This page is for this machine alone. To read it from yours: {advice}\n");
         return plain_response(StatusCode::FORBIDDEN, line);
     }

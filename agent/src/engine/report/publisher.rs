@@ -56,7 +56,7 @@ impl Publisher {
         status_hash: u64,
         state_dir: &Path,
         kube_client: Surveyor,
-        settings: impl FnOnce() -> Option<PublishedSettings>,
+        read_settings: impl FnOnce() -> Option<PublishedSettings>,
     ) {
         if let Some(Err(error)) = self.job.poll() {
             tracing::debug!("the status was not published: {error:#}");
@@ -68,7 +68,7 @@ impl Publisher {
             return;
         }
 
-        // Set on every server, so that it also limits how often the publisher is chosen.
+        // A server that does not publish notes the time, too, so that it does not run `is_publisher` on every tick.
         self.status = Some(Published { at: now, version: status_hash });
         if !is_publisher(status) {
             self.log = None;
@@ -85,7 +85,7 @@ impl Publisher {
 
         let are_settings_due =
             self.settings_published_at.is_none_or(|at| now >= at + LOG_AND_SETTINGS_REFRESH);
-        let settings = are_settings_due.then(settings).flatten();
+        let settings = if are_settings_due { read_settings() } else { None };
         if are_settings_due {
             self.settings_published_at = Some(now);
         }
@@ -116,7 +116,8 @@ fn is_publisher(status: &Status) -> bool {
     }
 
     let own = status.own_as_peer();
-    let is_preferred = |peer: &StatusPeer| (!peer.serves(), &peer.id) < (!own.serves(), &own.id);
+    let is_preferred =
+        |peer: &StatusPeer| if peer.serves() == own.serves() { peer.id < own.id } else { peer.serves() };
     !status.peers.iter().any(|peer| can_publish(peer) && is_preferred(peer))
 }
 

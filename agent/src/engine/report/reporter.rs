@@ -15,9 +15,7 @@ use muster_core::engine::{Outcome, Report};
 use muster_core::gossip::Role;
 use muster_core::ledger::{Data, Record};
 use muster_core::order::Receipt;
-use muster_core::status::{
-    Discarded, Status, Timeline, {self},
-};
+use muster_core::status::{self, Discarded, Status, Timeline};
 use muster_core::types::{Instant, Phase, Rule, Why, lock};
 use muster_report::discarded::{self, DiscardedDir};
 use muster_report::file::{status_path, write_status};
@@ -43,6 +41,7 @@ struct WrittenStatus {
     /// See [`hash_urgent_parts`].
     hash: u64,
 }
+
 /// Writes the status file, and owns everything else that reports the status.
 #[derive(Default)]
 pub(crate) struct Reporter {
@@ -78,15 +77,16 @@ impl Reporter {
         decisions: Decisions,
     ) -> Self {
         let packaged = fs::known_there(Path::new(PACKAGED_UNIT)).assume_absent("it only selects the advice");
-        let found = fs::known_text(Path::new(UNIT.0)).assume_absent("at worst, a warning is missed");
-        let unit = unit_warning(found.as_deref(), packaged.is_some());
-        if let Some(why) = &unit {
+        let (unit_path, _) = UNIT;
+        let installed = fs::known_text(Path::new(unit_path)).assume_absent("at worst, a warning is missed");
+        let unit_warning = unit_warning(installed.as_deref(), packaged.is_some());
+        if let Some(why) = &unit_warning {
             tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
         }
         Self {
             path: status_path(run_dir),
             decisions,
-            unit_warning: unit,
+            unit_warning,
             timeline: Timeline::new(started),
             status_endpoint: Some(status_endpoint),
             console: Console::of_service(run_dir),
@@ -103,12 +103,40 @@ impl Reporter {
 
     /// Logs the tick, writes the status if it has changed or is old, and notifies systemd.
     fn show(&mut self, now: Instant, status: Status, report: &Report, is_new_phase: bool) {
+        self.log_news(report, is_new_phase);
+        if let Some(console) = &mut self.console {
+            console.show(now, &status);
+        }
+
         let plan = &report.plan;
         let hash = hash_urgent_parts(&status);
         let is_write_due = self.last_written.as_ref().is_none_or(|last| {
             let has_changed = last.hash != hash || last.reasons != plan.why;
             has_changed || now - last.at >= STATUS_INTERVAL
         });
+        let status_line = match plan.why.first() {
+            Some(why) => format!("{}: {}", plan.phase, why.detail),
+            None => plan.phase.to_string(),
+        };
+        let mut notifications = vec![sd_notify::NotifyState::Watchdog];
+        if is_write_due {
+            write_status(&self.path, &status);
+            self.metrics.show(status, || self.decisions.recent());
+            self.last_written =
+                Some(WrittenStatus { at: now, phase: plan.phase, reasons: plan.why.clone(), hash });
+            notifications.push(sd_notify::NotifyState::Status(&status_line));
+        }
+        if !self.has_told_systemd_ready {
+            self.has_told_systemd_ready = true;
+            notifications.push(sd_notify::NotifyState::Ready);
+        }
+        // This fails without systemd, which is harmless.
+        let _ = sd_notify::notify(&notifications);
+    }
+
+    /// Logs a new phase or reason, and the outcomes of the tick's steps.
+    fn log_news(&self, report: &Report, is_new_phase: bool) {
+        let plan = &report.plan;
         let reason_key = |why: &[Why]| {
             pick_logged_reason(why).map(|why| (why.rule.clone(), without_durations(&why.detail)))
         };
@@ -129,29 +157,6 @@ impl Reporter {
                 Outcome::AlreadySo | Outcome::Begun | Outcome::Failed(_) | Outcome::Refused(_) => {}
             }
         }
-        if let Some(console) = &mut self.console {
-            console.show(now, &status);
-        }
-        if is_write_due {
-            write_status(&self.path, &status);
-            self.metrics.show(status, || self.decisions.recent());
-            self.last_written =
-                Some(WrittenStatus { at: now, phase: plan.phase, reasons: plan.why.clone(), hash });
-        }
-        let mut states = vec![sd_notify::NotifyState::Watchdog];
-        let line = plan
-            .why
-            .first()
-            .map_or_else(|| plan.phase.to_string(), |why| format!("{}: {}", plan.phase, why.detail));
-        if is_write_due {
-            states.push(sd_notify::NotifyState::Status(&line));
-        }
-        if !self.has_told_systemd_ready {
-            self.has_told_systemd_ready = true;
-            states.push(sd_notify::NotifyState::Ready);
-        }
-        // This fails without systemd, which is harmless.
-        let _ = sd_notify::notify(&states);
     }
 }
 
@@ -159,9 +164,10 @@ impl Reporter {
 const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/muster.service";
 
 /// Warns of a unit from another version. Its sandbox may block system calls that this version needs.
-fn unit_warning(found: Option<&str>, has_packaged_unit: bool) -> Option<Why> {
+fn unit_warning(installed: Option<&str>, has_packaged_unit: bool) -> Option<Why> {
+    let installed = installed?;
     let (path, expected) = UNIT;
-    if list_non_comment_lines(found?) == list_non_comment_lines(expected) {
+    if list_non_comment_lines(installed) == list_non_comment_lines(expected) {
         return None;
     }
     let detail = format!("{path} is not the unit of version {}", env!("CARGO_PKG_VERSION"));
@@ -191,14 +197,20 @@ struct DiscardedSize {
 impl DiscardedSize {
     /// The last measurement of the directories that are there now. Measures again if it is old, or they have changed.
     fn refresh(&mut self, now: Instant, data: &Path, discard_count: u64) -> Discarded {
-        let Ok(found) = discarded::find(data) else { return Discarded::default() };
-        let last_if_unchanged =
-            self.last.as_ref().filter(|(_, count, dirs)| *count == discard_count && *dirs == found);
-        if last_if_unchanged.is_none() {
-            self.measurement = Arc::new(Mutex::new(Discarded { count: found.len(), ..Discarded::default() }));
-        }
-        if last_if_unchanged.is_none_or(|(at, ..)| now - *at >= MEASURE_INTERVAL) {
-            self.last = Some((now, discard_count, found));
+        let Ok(dirs) = discarded::find(data) else { return Discarded::default() };
+        let is_due = match &self.last {
+            Some((began_at, last_count, last_dirs)) if *last_count == discard_count && *last_dirs == dirs => {
+                now - *began_at >= MEASURE_INTERVAL
+            }
+            _ => {
+                // A new cell, so that a running measurement of other directories cannot overwrite it.
+                let unmeasured = Discarded { count: dirs.len(), ..Discarded::default() };
+                self.measurement = Arc::new(Mutex::new(unmeasured));
+                true
+            }
+        };
+        if is_due {
+            self.last = Some((now, discard_count, dirs));
             let (measurement, data) = (Arc::clone(&self.measurement), data.to_owned());
             tokio::task::spawn_blocking(move || match discarded::sum(&data) {
                 Ok(sum) => *lock(&measurement) = sum,
@@ -210,7 +222,10 @@ impl DiscardedSize {
 }
 
 fn discarded_warning(size: &Discarded) -> Option<Why> {
-    let amount = size.is_large().then(|| discarded::describe_totals(size.count, size.bytes))?;
+    if !size.is_large() {
+        return None;
+    }
+    let amount = discarded::describe_totals(size.count, size.bytes);
     Some(Why::new(
         Rule::DiscardedData,
         format!("{amount} of data that was moved aside, more than is in use"),
@@ -234,7 +249,7 @@ impl RealWorld {
         self.reporter.decisions.log_tick(now, &self.node.name, report);
         self.reporter.receipts = issue_receipts(seen, &self.settings, report, &self.reporter.warnings);
         let record = lock(&self.ledger).record().clone();
-        let mut status = self.status(now, seen, report, &record);
+        let mut status = self.assemble_status(now, seen, report, &record);
         self.reporter.decisions.note_events(now, &mut status);
         let kube_client = matches!(record.data, Data::Member { .. }).then(|| self.kube_client());
         self.reporter.events.update(now, report, &status, kube_client);
@@ -275,11 +290,11 @@ impl RealWorld {
         }
     }
 
-    /// The status of a tick, with the parts that come from neither the observation nor the plan.
-    fn status(&mut self, now: Instant, seen: &Observed, report: &Report, record: &Record) -> Status {
+    /// Adds the notes and figures from outside the core to a tick's status, and refreshes them where that is due.
+    fn assemble_status(&mut self, now: Instant, seen: &Observed, report: &Report, record: &Record) -> Status {
         let reporter = &mut self.reporter;
         let discarded = reporter.discarded_size.refresh(now, &self.settings.k3s.data_dir, record.discarded);
-        let notes = [
+        let reporter_notes = [
             reporter.decisions.find_fault(),
             reporter.metrics.find_fault(),
             reporter.unit_warning.clone(),
@@ -299,13 +314,15 @@ impl RealWorld {
             discarded,
             ..status::status(seen, &report.plan, record, timeline, &self.settings, k3s)
         };
-        // The order of the notes is: the reporter's, the drivers', the core's, and those on the configuration.
-        let core_notes = std::mem::replace(&mut status.notes, notes.into_iter().flatten().collect());
+        // The core's notes are taken out, so that they follow the reporter's and the drivers'.
+        let core_notes = std::mem::take(&mut status.notes);
+        status.notes.extend(reporter_notes.into_iter().flatten());
         let (drivers, context) = self.split_off_drivers();
         drivers.show(seen, &context, &mut status);
-        status
-            .notes
-            .extend(core_notes.into_iter().chain(config_notes).chain(self.k3s.warn_of_foreign_services()));
+        status.notes.extend(core_notes);
+        status.notes.extend(config_notes);
+        status.notes.extend(self.k3s.warn_of_foreign_services());
+
         status.vitals.repairs = Some(seen.k3s.damage.times_repaired).filter(|times| *times > 0);
         status.host.splice(0..0, self.reporter.warnings.iter().cloned());
         status::note_overdue_warnings(&mut status, &mut self.reporter.waits, seen, &self.settings);
@@ -313,6 +330,7 @@ impl RealWorld {
     }
 }
 
+/// Hashes values that do not implement `Hash` by their `Debug` text.
 #[derive(Default)]
 struct TextHasher(DefaultHasher);
 
@@ -337,21 +355,12 @@ fn hash_urgent_parts(status: &Status) -> u64 {
     if let Some(pause) = &status.pause {
         let _ = write!(digest, "{:?}", (pause.number, pause.in_force, &pause.unaware));
     }
-    let k3s = &status.k3s;
-    let certificate = status.certificate.as_ref().map(|certificate| certificate.cluster_id.to_string());
-    let _ = write!(
-        digest,
-        "{:?} {:?} {:?} {:?} {:?}",
-        status.phase,
-        status.node.role,
-        (&k3s.unit, k3s.voter, k3s.ready, k3s.api),
-        certificate,
-        (
-            &status.backup,
-            status.floating_address.as_ref().map(|floating| &floating.holder),
-            &status.vitals.datastore
-        )
-    );
+    let k3s_state = (&status.k3s.unit, status.k3s.voter, status.k3s.ready, status.k3s.api);
+    let cluster_id = status.certificate.as_ref().map(|certificate| certificate.cluster_id.to_string());
+    let address_holder = status.floating_address.as_ref().map(|floating| &floating.holder);
+    let services = (&status.backup, address_holder, &status.vitals.datastore);
+    let _ = write!(digest, "{:?} {:?} ", status.phase, status.node.role);
+    let _ = write!(digest, "{k3s_state:?} {cluster_id:?} {services:?}");
     digest.0.finish()
 }
 

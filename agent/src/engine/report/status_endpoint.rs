@@ -44,12 +44,12 @@ impl StatusEndpoint {
             return None;
         }
 
-        // A worker's key also depends on the cluster's name, so a worker sends that name with its refusal.
+        // A client needs the cluster's name to derive a worker's key, so a worker sends that name with its refusal.
         let (key, refusal_body) = match &*lock(&self.token) {
             GroupToken::Cluster(token) => (StatusKey::of_members(token), String::new()),
             worker => (StatusKey::of_workers(&worker.worker_keys(&self.cluster)), self.cluster.clone()),
         };
-        // The header's value, the "question", proves that the client has the key. The answer is encrypted for it.
+        // The header's value, the "question", proves that the client has the key. The encrypted answer is tied to it.
         let question =
             request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix(SCHEME));
         let Some(question) = question.filter(|question| key.verifies(question)) else {
@@ -64,7 +64,9 @@ impl StatusEndpoint {
 
     fn seal_status(&self, key: &StatusKey, question: &str) -> Option<Vec<u8>> {
         let status = fs::text::read(&self.path, MAX_STATUS_BYTES).ok()??;
-        Some(key.seal(question, pack(clock::wall_seconds(), status.as_bytes()), clock::random().ok()?))
+        let packed = pack(clock::wall_seconds(), status.as_bytes());
+        let nonce = clock::random().ok()?;
+        Some(key.seal(question, packed, nonce))
     }
 
     fn serve_without_loop(self: Arc<Self>, listen: SocketAddr) -> HttpServer {

@@ -39,7 +39,10 @@ pub(crate) struct VitalsSeen {
 
 impl VitalsSeen {
     fn record_metrics(&mut self, metrics: Known<EtcdMetrics>) {
-        let Known::Yes(metrics) = metrics else { return self.metrics.clear() };
+        let Known::Yes(metrics) = metrics else {
+            self.metrics.clear();
+            return;
+        };
         // Figures from before etcd's restart say nothing about its current disk.
         if self.metrics.back().is_some_and(|last| metrics.was_reset(last)) {
             self.metrics.clear();
@@ -75,29 +78,32 @@ impl VitalsSeen {
         self.metrics.back()?.cluster_version
     }
 
-    pub(crate) fn status(&self, now: Instant, members: &[ListedMember]) -> StatusVitals {
-        let last = self.metrics.back();
-        let write_p99 =
-            self.metrics.front().zip(last).and_then(|(first, last)| last.p99_latency_since(first));
-        let state = self.state.as_ref();
+    fn etcd_status(&self, members: &[ListedMember]) -> Option<StatusEtcd> {
+        if self.state.is_none() && self.metrics.is_empty() {
+            return None;
+        }
         let name_of_member = |id: u64| {
             let member = members.iter().find(|member| member.id == id)?;
             Some(member.node_name().to_owned())
         };
-        let damaged = state.map_or(&[][..], |state| &state.corrupt_members[..]);
-        let etcd = (state.is_some() || last.is_some()).then(|| StatusEtcd {
-            leader: state.and_then(|state| name_of_member(state.leader?)),
-            damaged: damaged
-                .iter()
-                .map(|id| name_of_member(*id).unwrap_or_else(|| format!("member {id:x}")))
-                .collect(),
-            alarms: state.map(|state| state.alarms.clone()).unwrap_or_default(),
-            bytes: last.and_then(|last| last.bytes),
-            in_use_bytes: last.and_then(|last| last.in_use),
-            quota_bytes: last.and_then(|last| last.quota),
-            write_p99_seconds: write_p99.map(|took| took.as_secs_f64()),
-            ..StatusEtcd::default()
-        });
+
+        let mut etcd = StatusEtcd::default();
+        if let Some(state) = &self.state {
+            let name_or_id = |id: &u64| name_of_member(*id).unwrap_or_else(|| format!("member {id:x}"));
+            etcd.leader = state.leader.and_then(name_of_member);
+            etcd.damaged = state.corrupt_members.iter().map(name_or_id).collect();
+            etcd.alarms = state.alarms.clone();
+        }
+        if let (Some(oldest), Some(newest)) = (self.metrics.front(), self.metrics.back()) {
+            etcd.bytes = newest.bytes;
+            etcd.in_use_bytes = newest.in_use;
+            etcd.quota_bytes = newest.quota;
+            etcd.write_p99_seconds = newest.p99_latency_since(oldest).map(|took| took.as_secs_f64());
+        }
+        Some(etcd)
+    }
+
+    pub(crate) fn status(&self, now: Instant, members: &[ListedMember]) -> StatusVitals {
         let seconds_since = |since: &Instant| (now - *since).as_secs();
         let lacking = self.lacking.iter().map(|(workload, since)| StatusLacking {
             name: workload.name.clone(),
@@ -109,19 +115,16 @@ impl VitalsSeen {
         let idle = self
             .renewals
             .iter()
-            .map(|(component, (_, since))| ((*component).to_owned(), seconds_since(since)));
-        let idle = idle.filter(|(_, seconds)| *seconds >= 2 * CHECK_INTERVAL.as_secs());
+            .map(|(component, (_, since))| ((*component).to_owned(), seconds_since(since)))
+            .filter(|(_, seconds)| *seconds >= 2 * CHECK_INTERVAL.as_secs());
         StatusVitals {
-            etcd,
-            datastore: None,
+            etcd: self.etcd_status(members),
             not_ready: self.not_ready.clone(),
-            repairs: None,
-            out_of_memory: None,
             upgrade_plans: self.upgrade_plans,
             lacking: lacking.collect(),
             idle: idle.collect(),
-            certificates: BTreeMap::new(),
             api_certificate_bytes: self.api_certificate_bytes,
+            ..StatusVitals::default()
         }
     }
 }
@@ -161,9 +164,9 @@ impl Sensor for VitalsSensor {
         if let Some(api) = kube.yes()
             && now >= output.peek(|seen| seen.next_node_list_at)
         {
-            let nodes = api.nodes("").await.unwrap_or_default();
+            let nodes = api.nodes(/* label selector */ "").await.unwrap_or_default();
             output.amend(|seen| {
-                // Wait one second for each Node, so that a large cluster's API is not kept busy.
+                // The next list is due one second later for each Node, to spare a large cluster's API.
                 seen.next_node_list_at = now + Duration::from_secs(nodes.len() as u64);
                 let not_ready = nodes.iter().filter(|node| node.ready != Known::Yes(NodeReady::Ready));
                 seen.not_ready = not_ready.map(|node| node.name.clone()).collect();

@@ -21,6 +21,7 @@ use crate::engine::client::Reader;
 
 /// The interval and the timeout of a server's health check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_ANSWER_BYTES: usize = 1_024;
 pub(super) const API_PORT: u16 = 6443;
 
 #[derive(Clone)]
@@ -76,6 +77,7 @@ impl ApiProxy {
     }
 }
 
+/// Tries to open the port. It sets `failure` to the cause if that fails, and clears it otherwise.
 fn listen(endpoint: SocketAddr, pool: &Arc<Pool>, failure: &Mutex<Option<String>>) -> Option<Proxy> {
     let proxy = Proxy::begin(endpoint, Arc::clone(pool));
     *lock(failure) = proxy.as_ref().err().map(|error| format!("{endpoint}: {error}"));
@@ -83,6 +85,7 @@ fn listen(endpoint: SocketAddr, pool: &Arc<Pool>, failure: &Mutex<Option<String>
 }
 
 impl HealthChecker {
+    /// Checks the servers, and retries a port that was taken, until `ended` delivers the time limit for draining.
     async fn run(
         self,
         endpoint: SocketAddr,
@@ -111,12 +114,11 @@ impl HealthChecker {
     }
 
     pub(crate) fn servers(&self) -> BTreeSet<IpAddr> {
-        let mut servers = self.gossiped_servers.borrow().clone();
-        if let Some(server_list) = &self.server_list {
-            return server_list.servers(servers);
+        let gossiped = self.gossiped_servers.borrow().clone();
+        match &self.server_list {
+            Some(server_list) => server_list.servers(gossiped),
+            None => gossiped.into_iter().chain([self.reader.own_address]).collect(),
         }
-        servers.insert(self.reader.own_address);
-        servers
     }
 
     fn update_pool(&self, pool: &Pool) {
@@ -143,7 +145,7 @@ impl HealthChecker {
 
     async fn check(&self, endpoint: SocketAddr) -> CheckResult {
         let url = format!("http://{}/ready?{BY_MUSTER}", SocketAddr::new(endpoint.ip(), self.gossip_port));
-        let request = HttpRequest::anonymous(&url, CHECK_INTERVAL, 1_024);
+        let request = HttpRequest::anonymous(&url, CHECK_INTERVAL, MAX_ANSWER_BYTES);
         let (muster_answer, is_api_ready) =
             tokio::join!(self.reader.http.get(&request), self.is_api_ready(endpoint));
         match muster_answer {
@@ -159,7 +161,7 @@ impl HealthChecker {
         if self.server_list.is_some() {
             // A balancer has no client certificate, so a 401 or 403 also shows that the API works.
             let url = format!("https://{endpoint}/readyz");
-            let ask = HttpRequest::anonymous(&url, CHECK_INTERVAL, 1_024);
+            let ask = HttpRequest::anonymous(&url, CHECK_INTERVAL, MAX_ANSWER_BYTES);
             return http.get(&ask).await.is_ok_and(|answer| matches!(answer.status, 200 | 401 | 403));
         }
         let Known::Yes(api) = KubeReader::local(http, K3sRole::Server, paths, endpoint) else { return false };

@@ -146,38 +146,35 @@ impl Candidate {
         }
     }
 
+    /// Runs rounds until the task must end. A round listens, decides, moves the address, and tells the others.
     async fn elect(
         &self,
         interface: Interface,
         updates: &mut watch::Receiver<CandidateInputs>,
         assigned: &mut Option<Assigned>,
     ) -> io::Result<()> {
-        let at = SocketAddr::new(self.address, self.checker.gossip_port);
-        let mut link = Link::open(interface.clone(), at, self.mailbox.clone(), self.contacts.clone())?;
+        let floating = SocketAddr::new(self.address, self.checker.gossip_port);
+        let mut link = Link::open(interface.clone(), floating, self.mailbox.clone(), self.contacts.clone())?;
         let began = clock::now();
         // Take over an address that an earlier run has left on the interface.
-        let is_assigned = leftover::is_assigned(self.address);
-        if !is_assigned {
+        let is_on_interface = leftover::is_assigned(self.address);
+        if !is_on_interface {
             *assigned = None;
-        } else if !self.is_delegated() {
-            assigned.get_or_insert(Assigned {
-                expires_at: began + ADDRESS_LIFETIME,
-                renew_at: began,
-                proxy: None,
-            });
+        } else if !self.is_delegated() && assigned.is_none() {
+            let expires_at = began + ADDRESS_LIFETIME;
+            *assigned = Some(Assigned { expires_at, renew_at: began, proxy: None });
         }
-        let identity = Identity {
-            node: self.checker.reader.own_address,
-            mac: interface.mac,
-            is_delegated: self.is_delegated(),
-        };
-        let mut election = Election::new(began, identity, is_assigned);
+        let node = self.checker.reader.own_address;
+        let identity = Identity { node, mac: interface.mac, is_delegated: self.is_delegated() };
+        let mut election = Election::new(began, identity, is_on_interface);
         let mut paused_until = Instant::ZERO;
 
         loop {
             let now = clock::now();
             let inputs = *updates.borrow_and_update();
-            assigned.take_if(|assigned| now >= assigned.expires_at);
+            if assigned.as_ref().is_some_and(|assigned| now >= assigned.expires_at) {
+                *assigned = None;
+            }
             let is_held = self.is_held(assigned);
 
             // A task that is ending withdraws from the election, so that it is not chosen as a successor.
@@ -185,28 +182,31 @@ impl Candidate {
             let fitness = if withdraws || now < paused_until { None } else { self.rate_fitness(inputs) };
             let conditions =
                 Conditions { fitness, lacks_carrier: interface.lacks_carrier(), ..inputs.conditions };
-            let heard = link.read()?;
+            let heard = link.take_heard()?;
             let wants_address = election.decide(now, conditions, is_held, heard);
 
-            let is_renewal_due = assigned.as_ref().is_none_or(|assigned| now >= assigned.renew_at);
-            // A task that is ending renews the address at once, with a lifetime that outlasts Muster.
-            let must_add = is_renewal_due || inputs.ending.is_some();
             if self.is_delegated() {
                 programs::set_address_elsewhere(&self.run_dir, !wants_address);
-            } else if !wants_address {
+            } else if wants_address {
+                // A task that is ending renews the address at once, with a lifetime that outlasts Muster.
+                let is_due = inputs.ending.is_some()
+                    || assigned.as_ref().is_none_or(|assigned| now >= assigned.renew_at);
+                if is_due && let Err(error) = self.add_or_renew(&interface, assigned, inputs) {
+                    paused_until = now + FAILURE_PAUSE;
+                    self.report(Some(describe_unassigned(self.address, &error)));
+                }
+            } else {
                 if is_held && election.is_reached() == Some(false) {
                     tracing::warn!(address = %self.address, "other machines cannot connect to the floating address here");
                 }
                 let drain_timeout = if election.has_rival() { Duration::ZERO } else { DRAIN_TIMEOUT };
                 self.remove(&interface, assigned, drain_timeout).await;
-            } else if must_add && let Err(error) = self.add(&interface, assigned, inputs) {
-                paused_until = now + FAILURE_PAUSE;
-                self.report(Some(describe_unassigned(self.address, &error)));
             }
 
             let now = clock::now();
             let output = election.finish_round(now, self.is_held(assigned));
             link.send(output, &election).await?;
+            // During a pause, the failure that caused it stays in the report.
             if now >= paused_until {
                 self.report(self.find_fault(&election, &interface));
             }
@@ -279,18 +279,21 @@ impl Candidate {
         })
     }
 
-    /// Adds the address, or renews its lifetime.
-    fn add(
+    /// Adds the address, or renews its lifetime. It first starts or stops the proxy, as needed.
+    fn add_or_renew(
         &self,
         interface: &Interface,
         assigned: &mut Option<Assigned>,
         inputs: CandidateInputs,
     ) -> io::Result<()> {
         let is_new = assigned.is_none();
-        let proxy = assigned.take().and_then(|assigned| assigned.proxy);
+        let mut proxy = assigned.take().and_then(|assigned| assigned.proxy);
         let needs_proxy = inputs.knows_cluster && self.engine == Engine::Muster;
-        let proxy =
-            needs_proxy.then(|| proxy.unwrap_or_else(|| ApiProxy::begin(self.checker.clone(), self.address)));
+        if !needs_proxy {
+            proxy = None;
+        } else if proxy.is_none() {
+            proxy = Some(ApiProxy::begin(self.checker.clone(), self.address));
+        }
 
         let lifetime =
             if inputs.is_alone || inputs.ending.is_some() { LONG_LIFETIME } else { ADDRESS_LIFETIME };
@@ -301,11 +304,8 @@ impl Candidate {
         if is_new {
             tracing::info!(address = %self.address, interface = %interface.name, "this machine holds the floating address now");
         }
-        *assigned = Some(Assigned {
-            expires_at: now + lifetime - EXPIRY_MARGIN,
-            renew_at: now + ADVERT_INTERVAL,
-            proxy,
-        });
+        let expires_at = now + lifetime - EXPIRY_MARGIN;
+        *assigned = Some(Assigned { expires_at, renew_at: now + ADVERT_INTERVAL, proxy });
         Ok(())
     }
 

@@ -2,8 +2,8 @@
 //! keeping the floating address, and answering a load balancer's health checks.
 //!
 //! A duty is installed when it is first needed, by writing a file: a drop-in for Muster's unit, or a file with the
-//! node's address for OpenRC's script. Muster learns of the need for health checks by receiving one. That duty's
-//! files outlast a reboot, because after a boot Muster may stop before the first check arrives.
+//! node's address for OpenRC's script. Answering health checks counts as needed once one has arrived. The file for
+//! that duty outlasts a reboot, because after a boot Muster may stop before the first check arrives.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -62,15 +62,15 @@ pub(super) fn install_duty(
     duty: Duty,
     context: &Context<'_>,
 ) -> impl Future<Output = anyhow::Result<()>> + use<> {
-    const RISK: &str = "a site may need a running Muster on this machine";
+    const CONSEQUENCE_OF_FAILURE: &str = "a site may need a running Muster on this machine";
     let file = build_file(duty, context);
     let init = Arc::clone(&context.k3s().init);
 
     async move {
-        let written = place::put(file.as_slice()).context(RISK)?;
+        let written = place::put(file.as_slice()).context(CONSEQUENCE_OF_FAILURE)?;
         // An unchanged file may need a reload, too, if an earlier attempt ended right after writing it.
         if !written.is_empty() || !init.has_loaded_unit_files("muster").await {
-            init.reload().await.context(RISK)?;
+            init.reload().await.context(CONSEQUENCE_OF_FAILURE)?;
         }
         Ok(())
     }
@@ -139,7 +139,7 @@ pub(crate) async fn remove(run_dir: &Path) -> anyhow::Result<()> {
         let _ = fs::remove_directory(fs::directory_of(drop_in));
     }
 
-    super::leftover::remove_unwanted(run_dir, None)
+    super::leftover::remove_unwanted(run_dir, /* wanted */ None)
 }
 
 #[cfg(test)]

@@ -139,29 +139,22 @@ impl Floating {
 
     /// Starts the election task and a balancer's local proxy, or stops both and releases the address.
     pub(crate) fn set_running(&mut self, should_run: bool, reader: &Reader, is_balancer: bool) {
-        let checker = || HealthChecker {
+        let checker = HealthChecker {
             reader: reader.clone(),
             server_list: is_balancer.then(|| self.server_list.clone()),
             gossip_port: self.gossip_port,
             gossiped_servers: self.servers.subscribe(),
         };
-        let engine = if is_balancer { self.engine } else { Engine::Muster };
         if is_balancer && !should_run {
             self.local_proxy = None;
         } else if is_balancer && self.local_proxy.is_none() {
-            if engine == Engine::Muster {
-                self.local_proxy = Some(LocalProxy::Muster(ApiProxy::begin(checker(), reader.own_address)));
-            } else {
-                let floating = if engine == Engine::HaproxyKeepalived { self.address } else { None };
-                let programs =
-                    Programs::begin(checker(), self.server_list.clone(), floating, &self.run_dir, &self.init);
-                self.local_proxy = Some(LocalProxy::ExternalPrograms(programs));
-            }
+            self.local_proxy = Some(self.start_local_proxy(checker.clone()));
         }
 
         let Some(address) = self.address else { return };
         if !should_run {
-            return self.inputs.send_modify(|inputs| inputs.ending = Some(Ending::Release));
+            self.inputs.send_modify(|inputs| inputs.ending = Some(Ending::Release));
+            return;
         }
         // A task that is releasing the address must finish before the next one starts.
         if self.is_running() {
@@ -171,8 +164,8 @@ impl Floating {
             address,
             mailbox: self.mailbox.clone(),
             contacts: self.contacts.subscribe(),
-            checker: checker(),
-            engine,
+            checker,
+            engine: if is_balancer { self.engine } else { Engine::Muster },
             program_fault: match &self.local_proxy {
                 Some(LocalProxy::ExternalPrograms(programs)) => Some(programs.fault()),
                 _ => None,
@@ -187,11 +180,24 @@ impl Floating {
         self.task = Some(spawn(candidate.run(self.inputs.subscribe())));
     }
 
+    fn start_local_proxy(&self, checker: HealthChecker) -> LocalProxy {
+        if self.engine == Engine::Muster {
+            let own_address = checker.reader.own_address;
+            return LocalProxy::Muster(ApiProxy::begin(checker, own_address));
+        }
+        let floating = if self.engine == Engine::HaproxyKeepalived { self.address } else { None };
+        let server_list = self.server_list.clone();
+        let programs = Programs::begin(checker, server_list, floating, &self.run_dir, &self.init);
+        LocalProxy::ExternalPrograms(programs)
+    }
+
     /// Offers the address to the other machines before k3s or Muster stops. It stays here if none of them is as
     /// suitable.
     pub(crate) async fn prepare_for_k3s_stop(&self) {
         self.inputs.send_modify(|inputs| {
-            inputs.conditions.fitness.iter_mut().for_each(|fitness| fitness.is_staying = false)
+            if let Some(fitness) = &mut inputs.conditions.fitness {
+                fitness.is_staying = false;
+            }
         });
 
         if matches!(self.holder(), Some((Holder::This, _))) && !self.inputs.borrow().is_alone {
@@ -216,6 +222,7 @@ impl Floating {
             }
         };
 
+        // An earlier request to end takes precedence.
         self.inputs.send_modify(|inputs| inputs.ending = inputs.ending.or(Some(ending)));
         if let Some(task) = self.task.take() {
             let _ = timeout(TASK_END_TIMEOUT, task).await;

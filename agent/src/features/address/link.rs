@@ -65,8 +65,8 @@ impl Link {
         Ok(())
     }
 
-    /// All that has arrived, without waiting.
-    pub(super) fn read(&mut self) -> io::Result<Vec<Heard>> {
+    /// Takes all that has arrived since the last call, without waiting.
+    pub(super) fn take_heard(&mut self) -> io::Result<Vec<Heard>> {
         loop {
             match self.inbox.try_recv() {
                 Ok(message) => self.record_advert(&message),

@@ -85,18 +85,19 @@ impl Driver for AddressDriver {
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Address {
         let (settings, listener) = (context.settings, context.listener());
-        let balances = settings.is_balancer && tick.record.data == Data::None;
+        let acts_as_balancer = settings.is_balancer && tick.record.data == Data::None;
         let is_leaving = context.claim().is_some_and(|claim| claim.asks() == Some(Ask::Leaving));
-        let is_balanced = listener.ready.is_web_balanced();
-        if is_balanced {
+        let gets_health_checks = listener.ready.is_web_balanced();
+        if gets_health_checks {
             self.last_health_check_at = tick.now;
         }
 
         Address {
-            floating: (settings.floating_address.is_some() || balances).then(|| self.floating.read_facts()),
+            floating: (settings.floating_address.is_some() || acts_as_balancer)
+                .then(|| self.floating.read_facts()),
             traffic: TrafficSeen {
                 is_web_open: self.web_ports.get(tick.now),
-                is_balanced,
+                is_balanced: gets_health_checks,
                 is_stopping: is_leaving || listener.is_rebooting() || listener.ready.is_stop_announced(),
             },
             pending_duties: self.duties_to_install.clone(),
@@ -135,14 +136,13 @@ impl Driver for AddressDriver {
             AddressStep::ArrangeFallback(duty) => {
                 // Even an attempt that fails may have written the file.
                 self.duties_with_files.insert(duty);
-                Ok(controls.start_job(
-                    fallback::install_duty(duty, controls),
-                    move |driver: &mut Self, ()| {
-                        driver.duties_to_install.remove(&duty);
-                    },
-                ))
+                let work = fallback::install_duty(duty, controls);
+                Ok(controls.start_job(work, move |driver: &mut Self, ()| {
+                    driver.duties_to_install.remove(&duty);
+                }))
             }
             AddressStep::RemoveFallback(duty) => {
+                // If the duty is needed again later, it must be installed anew.
                 self.duties_to_install.insert(duty);
                 Ok(controls.start_job(fallback::remove_duty(duty, controls), move |driver: &mut Self, ()| {
                     driver.duties_with_files.remove(&duty);
@@ -163,7 +163,7 @@ impl Driver for AddressDriver {
         status.notes.extend(self.find_stranger(now, seen, settings));
         let may_be_server = role != Role::Agent && settings.role != WantedRole::Agent;
         if settings.is_balancer || may_be_server {
-            status.notes.extend(self.network.find_fault(now, settings, seen.node.address).cloned());
+            status.notes.extend(self.network.check_if_due(now, settings, seen.node.address).cloned());
         }
     }
 
@@ -192,11 +192,11 @@ impl AddressDriver {
             );
         }
         self.floating.set_servers(servers);
-        self.floating.endpoint.set(seen.core.serves().then(|| {
-            let balancers = seen.heard().filter(|claim| claim.balances).map(|claim| claim.address).collect();
-            let servers = self.floating.servers().into_iter().chain([seen.node.address]).collect();
-            ApiMachines { servers, balancers }
-        }));
+        let answer_for_balancers = seen.core.serves().then(|| ApiMachines {
+            servers: self.floating.servers().into_iter().chain([seen.node.address]).collect(),
+            balancers: seen.heard().filter(|claim| claim.balances).map(|claim| claim.address).collect(),
+        });
+        self.floating.endpoint.set(answer_for_balancers);
 
         self.floating.set_inputs(CandidateInputs {
             conditions: judge_conditions(seen, context.settings),
@@ -213,8 +213,8 @@ impl AddressDriver {
 
     /// Takes part in the election as a server or a balancer, or releases the address.
     fn hold_address(&mut self, may_hold: bool, context: &Context<'_>) {
-        let balances = context.settings.is_balancer && context.record().data == Data::None;
-        self.floating.set_running(may_hold, &context.reader(), balances);
+        let acts_as_balancer = context.settings.is_balancer && context.record().data == Data::None;
+        self.floating.set_running(may_hold, &context.reader(), acts_as_balancer);
     }
 
     fn address_status(
@@ -235,7 +235,9 @@ impl AddressDriver {
 
     /// Reports a holder that does not belong to this cluster.
     fn find_stranger(&self, now: Instant, seen: View<'_, Address>, settings: &Settings) -> Option<Why> {
-        let (holder @ Holder::Unadvertised(mac), since) = self.floating.holder()? else { return None };
+        let (holder, since) = self.floating.holder()?;
+        // A holder that sends adverts takes part in this cluster's election.
+        let Holder::Unadvertised(mac) = holder else { return None };
         if now < since + STRANGER_DELAY || name_holder(holder, seen, settings).is_some() {
             return None;
         }

@@ -19,7 +19,8 @@ pub(crate) struct NetworkCheck {
 }
 
 impl NetworkCheck {
-    pub(crate) fn find_fault(&mut self, now: Instant, settings: &Settings, node: IpAddr) -> Option<&Why> {
+    /// Repeats the check if it is due, and returns the latest check's warning.
+    pub(crate) fn check_if_due(&mut self, now: Instant, settings: &Settings, node: IpAddr) -> Option<&Why> {
         let floating = settings.floating_address?;
         // An operator who lists the address in `api.addresses` confirms that it is routed here. The first entry is
         // skipped, because it is always the floating address.

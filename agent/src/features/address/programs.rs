@@ -26,6 +26,7 @@ const ROUNDS_PER_FULL_CHECK: u32 = 5;
 const ELSEWHERE_LIFETIME_SECONDS: u64 = 10;
 /// How long a program may take to check its file, and to stop.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(20);
+const FIX_ADVICE: &str = "fix what is named; Muster tries again by itself";
 
 /// A program's service, and the file that Muster keeps for it.
 struct Service {
@@ -66,6 +67,7 @@ pub(super) async fn stop_and_restore_config(program: Program, init: &dyn Init) -
     let state = init.state(name).await;
     let may_run = state.yes().is_none_or(|state| state.enabled || state.is_up());
     if !state.is_absent() && may_run {
+        // The program is stopped even if it could not be disabled.
         let disabled = init.disable(name).await;
         init.stop(name, PROGRAM_TIMEOUT).await?;
         disabled?;
@@ -155,19 +157,16 @@ impl ProgramWorker {
             let servers: Vec<IpAddr> = checker.servers().into_iter().collect();
             if !servers.is_empty() {
                 let own = checker.reader.own_address;
-                let mut texts =
-                    vec![(Program::Haproxy, haproxy_of_balancer(&servers, own, checker.gossip_port))];
-                texts.extend(floating.and_then(|at| {
-                    Some((Program::Keepalived, render_keepalived(at, own, &server_list, &self.muster)?))
-                }));
-                let is_full_check = round % ROUNDS_PER_FULL_CHECK == 0;
-                // After a fault, leave the programs alone until the next full check.
-                let mut fault = if is_full_check { None } else { lock(&self.fault).clone() };
-                if fault.is_none() {
-                    for (program, text) in texts {
-                        fault = fault.or(self.ensure_running(program, &text, is_full_check).await.err());
-                    }
+                let haproxy_text = haproxy_of_balancer(&servers, own, checker.gossip_port);
+                let mut configs = vec![(Program::Haproxy, haproxy_text)];
+                if let Some(floating) = floating
+                    && let Some(text) = render_keepalived(floating, own, &server_list, &self.muster)
+                {
+                    configs.push((Program::Keepalived, text));
                 }
+
+                let is_full_check = round % ROUNDS_PER_FULL_CHECK == 0;
+                let fault = self.apply_all(configs, is_full_check).await;
                 if *lock(&self.fault) != fault {
                     if let Some(why) = &fault {
                         tracing::warn!(rule = %why.rule, "{}", why.detail);
@@ -180,6 +179,22 @@ impl ProgramWorker {
         }
     }
 
+    /// Makes each program run with its configuration, even if another one fails. Returns the first fault.
+    async fn apply_all(&mut self, configs: Vec<(Program, String)>, is_full_check: bool) -> Option<Why> {
+        let earlier_fault = lock(&self.fault).clone();
+        // After a fault, leave the programs alone until the next full check.
+        if earlier_fault.is_some() && !is_full_check {
+            return earlier_fault;
+        }
+
+        let mut first_fault = None;
+        for (program, text) in configs {
+            let result = self.ensure_running(program, &text, is_full_check).await;
+            first_fault = first_fault.or(result.err());
+        }
+        first_fault
+    }
+
     /// Makes a program run with this configuration. An unchanged one is checked only if `is_full_check` is true.
     async fn ensure_running(&mut self, program: Program, text: &str, is_full_check: bool) -> Result<(), Why> {
         let Service { name, file, .. } = describe(program);
@@ -187,14 +202,9 @@ impl ProgramWorker {
         if is_unchanged && !is_full_check {
             return Ok(());
         }
-        let failed = |cause: String| {
-            Why::new(
-                Rule::BalancerProgramFailed,
-                cause,
-                format!("fix what is named; Muster tries again by itself. To see more: journalctl -u {name}"),
-            )
-        };
-        self.write(program, text).await?;
+        let next = format!("{FIX_ADVICE}. To see more: journalctl -u {name}");
+        let failed = |cause: String| Why::new(Rule::BalancerProgramFailed, cause, next.clone());
+        self.replace_config(program, text).await?;
         let state = self.init.state(name).await;
         let state = state.yes();
         if state.is_none_or(|state| !state.enabled) {
@@ -202,6 +212,7 @@ impl ProgramWorker {
         }
         let has_crashed = state.is_some_and(|state| state.active == "failed" || state.sub == "auto-restart");
         if is_unchanged && has_crashed {
+            // It was already started with this configuration, so report the crash, whatever this new start gives.
             let _ = self.init.start(name).await;
             return Err(failed(format!("{name} exits as soon as it starts")));
         }
@@ -218,12 +229,9 @@ impl ProgramWorker {
     }
 
     /// Replaces the file after the program has validated the new one.
-    async fn write(&self, program: Program, text: &str) -> Result<(), Why> {
+    async fn replace_config(&self, program: Program, text: &str) -> Result<(), Why> {
         let Service { name, file, test_args } = describe(program);
-        let failed = |cause: String| {
-            let next = "fix what is named; Muster tries again by itself";
-            Why::new(Rule::BalancerProgramFailed, cause, next)
-        };
+        let failed = |cause: String| Why::new(Rule::BalancerProgramFailed, cause, FIX_ADVICE);
         let path = &fs::on_host(file);
         let current_text = fs::read_text(path).map_err(|error| failed(chain(&error)))?.unwrap_or_default();
         if current_text == text {
@@ -266,9 +274,8 @@ fn render_keepalived(
 ) -> Option<String> {
     let others: Vec<IpAddr> = server_list.balancers().into_iter().filter(|ip| *ip != own).collect();
     let interface = netif::interface_of(own)?;
-    Some(
-        Keepalived { floating, own, interface: &interface, others: &others, muster: muster.to_str()? }.text(),
-    )
+    let muster = muster.to_str()?;
+    Some(Keepalived { floating, own, interface: &interface, others: &others, muster }.text())
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{bail, ensure};
 use hyper::{Request, Response, StatusCode};
 use muster_core::config::Settings;
 use muster_core::gossip::{Signer, signed};
@@ -28,12 +28,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 const PATH: &str = "/address";
-/// How long a server may take to send a challenge.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a server may take to answer.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a balancer trusts a list of servers.
 const LIST_LIFETIME: Duration = Duration::from_secs(10);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_REPLY_BYTES: usize = 4_096;
 
 /// A request's path and query.
 fn request_target(asker: &NodeId, nonce: &str) -> String {
@@ -99,11 +99,9 @@ impl ServerListEndpoint {
         let request_target = request.uri().path_and_query().map_or("", |text| text.as_str());
         let solved_challenge = self.challenges.verify(request, |challenge, proof| {
             let message = signing_context(challenge, request_target);
-            proof.split_once(':').is_some_and(|(token_proof, signature)| {
-                self.key.verifies(&message, token_proof)
-                    && signed::verify_signed(&self.cluster, &message, signature)
-                        .is_ok_and(|(by, _)| by == asker)
-            })
+            let Some((token_proof, signature)) = proof.split_once(':') else { return false };
+            self.key.verifies(&message, token_proof)
+                && signed::verify_signed(&self.cluster, &message, signature).is_ok_and(|(by, _)| by == asker)
         });
         let Some(challenge) = solved_challenge else { return Some(self.challenges.issue()) };
 
@@ -159,7 +157,7 @@ impl ServerListClient {
 
     /// Asks for the servers unless the list is fresh.
     pub(crate) async fn refresh(&self, servers: &BTreeSet<IpAddr>) {
-        let is_fresh = |at: Instant| clock::now() - at < LIST_LIFETIME / 5;
+        let is_fresh = |at: Instant| clock::now() - at < REFRESH_INTERVAL;
         if lock(&self.last_list).as_ref().is_some_and(|(at, _)| is_fresh(*at)) {
             return;
         }
@@ -175,24 +173,28 @@ impl ServerListClient {
         let url = format!("http://{}{request_target}", SocketAddr::new(server, self.port));
         let challenge = request_challenge(&self.http, &url, CHALLENGE_TIMEOUT).await?;
         let message = signing_context(&challenge, &request_target);
-        let signed = self.signer.sign(&self.cluster, &message, "");
-        let proof = format!("Muster {challenge}:{}:{signed}", self.key.proof(&message));
-        let credentials = Credentials::Proof(&proof);
-        let ask = HttpRequest { credentials, ..HttpRequest::anonymous(&url, REPLY_TIMEOUT, 4_096) };
+        let signature = self.signer.sign(&self.cluster, &message, /* no payload */ "");
+        let proof = format!("Muster {challenge}:{}:{signature}", self.key.proof(&message));
+        let request = HttpRequest {
+            credentials: Credentials::Proof(&proof),
+            ..HttpRequest::anonymous(&url, REPLY_TIMEOUT, MAX_REPLY_BYTES)
+        };
 
         let sent = clock::now();
-        let answer = self.http.get(&ask).await?;
+        let answer = self.http.get(&request).await?;
         ensure!(answer.status == 200, "{server} answers {}: {}", answer.status, answer.excerpt());
         let text = String::from_utf8_lossy(&answer.body);
-        let signed = signed::verify_signed(&self.cluster, &message, &text)
-            .ok()
-            .filter(|(by, _)| *by == self.directory);
-        let (_, reply) = signed.with_context(|| format!("{server} gives an answer that no server signed"))?;
+        let reply = match signed::verify_signed(&self.cluster, &message, &text) {
+            Ok((by, reply)) if by == self.directory => reply,
+            _ => bail!("{server} gives an answer that no server signed"),
+        };
         let mut machines: ApiMachines = serde_json::from_str(reply)?;
 
         let mut known = lock(&self.last_list);
         // Keep the earlier balancers, because a server that has just started does not know them all yet.
-        machines.balancers.extend(known.take().into_iter().flat_map(|(_, earlier)| earlier.balancers));
+        if let Some((_, earlier)) = known.take() {
+            machines.balancers.extend(earlier.balancers);
+        }
         *known = Some((sent, machines));
         Ok(())
     }

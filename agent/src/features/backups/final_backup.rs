@@ -78,9 +78,11 @@ impl FinalBackup {
             k3s_release: controls.k3s().version(),
             step,
         };
-        let attempt = work.attempt(self.unuploaded_id.take());
+        let unuploaded_id = self.unuploaded_id.take();
+        // The job itself never fails, because a failed attempt must also report the backup that it has made.
+        let job = async move { Ok(work.attempt(unuploaded_id).await) };
         let on_finished = |driver: &mut BackupDriver, result| driver.final_backup.record_result(result);
-        Ok(controls.start_job(async { Ok(attempt.await) }, on_finished))
+        Ok(controls.start_job(job, on_finished))
     }
 }
 
@@ -95,13 +97,12 @@ struct FinalWork {
 
 impl FinalWork {
     async fn attempt(self, unuploaded_id: Option<String>) -> Attempt {
-        let made = match unuploaded_id {
-            Some(id) => Ok(id),
-            None => self.make_backup().await,
-        };
-        let id = match made {
-            Ok(id) => id,
-            Err(cause) => return Attempt::Failed { cause, unuploaded_id: None },
+        let id = match unuploaded_id {
+            Some(id) => id,
+            None => match self.make_backup().await {
+                Ok(id) => id,
+                Err(cause) => return Attempt::Failed { cause, unuploaded_id: None },
+            },
         };
 
         match self.worker.store_backup(&id, &self.certificate, self.recovery).await {

@@ -67,27 +67,28 @@ impl HeartbeatWriter {
         let Some(store) = &self.store else { return Ok(Outcome::Finished(None)) };
         let folder = store.read_folder(&certificate.cluster_id, &mut self.cache).await?;
 
-        let (owner, is_copy) = match folder.find_role(certificate, roster.recovery) {
+        match folder.find_role(certificate, roster.recovery) {
             FolderRole::Owner => {
                 store.write_heartbeat(&folder.complete_roster(roster, certificate)).await?;
                 if let Some(restorer) = folder.find_restore_presuming_our_loss(certificate) {
                     self.copied_by = Some(restorer.name.clone());
                 }
-                return Ok(Outcome::Finished(self.copied_by.as_deref().map(describe_copy)));
+                Ok(Outcome::Finished(self.copied_by.as_deref().map(describe_copy)))
             }
-            FolderRole::Guest { owner } => (owner, false),
-            FolderRole::Copy { owner } => (owner, true),
-        };
-
-        let task_age = clock::now() - self.started_at;
-        // The owner has not written since this task started, but has not been silent long enough to count as gone.
-        let is_owner_in_doubt =
-            folder.heartbeat.is_some_and(|last| (task_age..HEARTBEAT_SILENCE).contains(&last.age));
-        if !is_copy && is_owner_in_doubt {
-            return Ok(Outcome::Undecided);
+            FolderRole::Copy { owner } => {
+                let consequence = "this cluster is a copy of it, and stores no backups";
+                Ok(Outcome::Copy(describe_owner(&owner, consequence, &store.heartbeat_key())))
+            }
+            FolderRole::Guest { owner } => {
+                // Wait if the owner has been silent since this task started, but not long enough to count as gone.
+                let task_age = clock::now() - self.started_at;
+                if folder.heartbeat.is_some_and(|last| last.age >= task_age && last.age < HEARTBEAT_SILENCE) {
+                    return Ok(Outcome::Undecided);
+                }
+                let consequence = "this cluster is not restored without an operator";
+                Ok(Outcome::Finished(Some(describe_owner(&owner, consequence, &store.heartbeat_key()))))
+            }
         }
-        let why = describe_owner(&owner, is_copy, &store.heartbeat_key());
-        Ok(if is_copy { Outcome::Copy(why) } else { Outcome::Finished(Some(why)) })
     }
 
     /// Tells the former stores where the backups are now. Warns if the configuration files still name such a store.
@@ -95,7 +96,7 @@ impl HeartbeatWriter {
         let to = self.store.as_ref().map_or("its own machines", |store| store.name()).to_owned();
         let mut warning = None;
 
-        for FormerStore { store, is_in_config_files: is_in_files } in &self.former_stores {
+        for FormerStore { store, is_in_config_files } in &self.former_stores {
             let write = async {
                 let folder = store.read_folder(&certificate.cluster_id, &mut self.cache).await?;
                 match folder.find_role(certificate, recovery) {
@@ -106,7 +107,7 @@ impl HeartbeatWriter {
             let result = tokio::time::timeout(FORMER_STORE_TIMEOUT, write).await;
             let failure = result.unwrap_or_else(|_| Err(failed("it does not answer"))).err();
 
-            if *is_in_files {
+            if *is_in_config_files {
                 warning = Some(describe_move(store.name(), &to, failure.as_ref()));
             }
         }
@@ -126,13 +127,8 @@ fn describe_copy(by: &str) -> Why {
     )
 }
 
-fn describe_owner(owner: &ClusterId, is_copy: bool, heartbeat: &str) -> Why {
-    let result = if is_copy {
-        "this cluster is a copy of it, and stores no backups"
-    } else {
-        "this cluster is not restored without an operator"
-    };
-    let detail = format!("the folder in the bucket belongs to cluster {}, so {result}", owner.short());
+fn describe_owner(owner: &ClusterId, consequence: &str, heartbeat: &str) -> Why {
+    let detail = format!("the folder in the bucket belongs to cluster {}, so {consequence}", owner.short());
     let next = format!(
         "set another folder in backup.bucket. Only if the other cluster is destroyed, give \
          this one the folder: delete {heartbeat} in the bucket"
@@ -142,13 +138,13 @@ fn describe_owner(owner: &ClusterId, is_copy: bool, heartbeat: &str) -> Why {
 
 fn describe_move(from: &str, to: &str, failure: Option<&StoreError>) -> Why {
     let detail = format!("backups go to {to}, but this server's files name {from}");
-    let result = match failure {
-        None => "restore nothing".to_owned(),
-        Some(cause) => {
-            format!("may restore an old backup, because the move is not recorded there: {cause}")
-        }
+    let next = match failure {
+        None => "change the configuration of new machines. With the old one, they restore nothing".to_owned(),
+        Some(cause) => format!(
+            "change the configuration of new machines. With the old one, they may restore an old backup, \
+             because the move is not recorded there: {cause}"
+        ),
     };
-    let next = format!("change the configuration of new machines. With the old one, they {result}");
     Why::new(Rule::StoreMoved, detail, next)
 }
 
@@ -189,7 +185,8 @@ impl Sensor for HeartbeatWriter {
         if should_retry {
             return RETRY_DELAY;
         }
-        // Wake early if the servers change, because the stored roster must list a new server before it votes.
+        // Wait out the interval here, so that a change of the servers can cut it short: the stored roster must list
+        // a new server before it votes.
         let _ = tokio::time::timeout(INTERVAL, self.input.changed()).await;
         MIN_PAUSE
     }

@@ -185,7 +185,9 @@ impl BackupDriver {
         if writes {
             // The roster lists the machines that may hold the cluster's data.
             let input = build_roster(seen.shared(), &worker.settings).zip(seen.record.certificate.clone());
-            self.heartbeat_input.send_if_modified(|last| std::mem::replace(last, input) != *last);
+            if *self.heartbeat_input.borrow() != input {
+                self.heartbeat_input.send_replace(input);
+            }
         }
         self.heartbeat.run_if(writes, || HeartbeatWriter {
             store: worker.finder.store.clone(),
@@ -225,10 +227,10 @@ impl BackupDriver {
         let Some(certificate) = controls.record().certificate else { return Outcome::AlreadySo };
         let Some(worker) = self.worker.clone() else { return Outcome::AlreadySo };
         let recovery = recovery::recovery_number(controls.record().recovery.as_ref());
-        let k3s = controls.k3s().version();
+        let k3s_release = controls.k3s().version();
         self.seen.step_began_at = clock::now();
         controls.start_job(
-            async move { Ok(worker.run(step, &certificate, recovery, &k3s).await) },
+            async move { Ok(worker.run(step, &certificate, recovery, &k3s_release).await) },
             Self::record_result,
         )
     }
@@ -237,24 +239,26 @@ impl BackupDriver {
         let (seen, now) = (&mut self.seen, clock::now());
         match result {
             Finished::Pruned(names) => self.names_after_pruning = names,
-            Finished::MadeOrCopied(failed) => {
-                let before = seen.last_attempt.map_or(0, |(_, failures)| failures);
-                let failures = if failed.is_some() { before.saturating_add(1) } else { 0 };
+            Finished::MadeOrCopied(failure) => {
+                let earlier_failures = seen.last_attempt.map_or(0, |(_, failures)| failures);
+                let failures = if failure.is_some() { earlier_failures.saturating_add(1) } else { 0 };
                 seen.last_attempt = Some((now, failures));
-                seen.causes.not_made = failed;
+                seen.causes.not_made = failure;
             }
             Finished::Tested { failure, was_starved } => {
                 seen.record_test(clock::wall_seconds(), failure, was_starved);
             }
-            Finished::Uploaded(id, failed) => {
-                seen.pending_upload.take_if(|unstored| failed.is_none() && *unstored == id);
-                seen.last_failed_upload = failed.is_some().then_some((now, id));
-                seen.causes.not_uploaded = failed;
+            Finished::Uploaded { id, failure } => {
+                if failure.is_none() && seen.pending_upload.as_ref() == Some(&id) {
+                    seen.pending_upload = None;
+                }
+                seen.last_failed_upload = failure.is_some().then_some((now, id));
+                seen.causes.not_uploaded = failure;
             }
         }
     }
 
-    /// The reading for a tick; `None` when backups are off.
+    /// Updates `self.seen` from the disk, and returns a copy of it. `None` when backups are off.
     fn read_directory(&mut self, record: &Record) -> Option<BackupsSeen> {
         let worker = self.worker.as_ref().filter(|worker| worker.settings.backups.on)?;
         let (seen, backup_dir) = (&mut self.seen, &worker.finder.backup_dir);
@@ -268,36 +272,35 @@ impl BackupDriver {
             && listing != self.last_listing
             && let Known::Yes(found) = backup_dir.list()
         {
-            let newest_first = found.iter().rev().map(|(header, _)| header);
-            let mut of_cluster =
-                newest_first.filter(|header| header.cluster_id == certificate.cluster_id).peekable();
-            seen.local_backups.newest = of_cluster.peek().map(|header| header.id.clone()).unwrap_or_default();
-            seen.local_backups.settings = of_cluster.clone().filter_map(|header| header.settings).max();
-            seen.local_backups.data = of_cluster.peek().map(|header| {
-                BackupData {
-                    cluster: header.cluster_id.clone(),
-                    version: header.version(),
-                    sequence: header.sequence,
-                }
-                .into()
+            let of_cluster = || {
+                let newest_first = found.iter().rev().map(|(header, _)| header);
+                newest_first.filter(|header| header.cluster_id == certificate.cluster_id)
+            };
+            let newest = of_cluster().next();
+            seen.local_backups.newest = newest.map(|header| header.id.clone()).unwrap_or_default();
+            seen.local_backups.data = newest.map(|header| {
+                let cluster = header.cluster_id.clone();
+                Box::new(BackupData { cluster, version: header.version(), sequence: header.sequence })
             });
+            seen.local_backups.settings = of_cluster().filter_map(|header| header.settings).max();
             let made_here =
-                of_cluster.find(|header| header.by == worker.maker.name).map(|header| header.id.clone());
+                of_cluster().find(|header| header.by == worker.maker.name).map(|header| header.id.clone());
             seen.pending_upload =
                 made_here.filter(|id| worker.finder.store.is_some() && !backup_dir.is_stored(id));
             self.last_listing = listing;
         }
         seen.local_backups.stored =
             !seen.local_backups.newest.is_empty() && backup_dir.is_stored(&seen.local_backups.newest);
-        // Read the results from disk, because an operator may have tested a backup, too.
-        let last =
-            drill::LAST_DRILL.read(&worker.settings.state_dir).assume_absent("a backup is then tested again");
+
+        // Read the results of the drills from disk, because an operator may have tested a backup, too.
+        let state_dir = &worker.settings.state_dir;
+        let last_drill = drill::LAST_DRILL.read(state_dir).assume_absent("a backup is then tested again");
+        let passed_drill = last_drill.filter(|drill| drill.failed.is_none());
+        seen.local_backups.drilled = passed_drill.as_ref().map(|drill| drill.at_unix);
+        seen.local_backups.proven = passed_drill.map(|drill| drill.id);
         seen.local_backups.verified =
-            drill::LAST_VERIFIED_AT.read(&worker.settings.state_dir).assume_absent("it is verified again");
-        // `drilled` is the time of the last drill that passed, and `proven` the backup that it restored.
-        let passed = last.filter(|drilled| drilled.failed.is_none());
-        (seen.local_backups.drilled, seen.local_backups.proven) =
-            passed.map(|drilled| (drilled.at_unix, drilled.id)).unzip();
+            drill::LAST_VERIFIED_AT.read(state_dir).assume_absent("it is verified again");
+
         seen.now_unix = clock::wall_seconds();
         seen.store_check = self.store_check.output.peek(Clone::clone);
         seen.final_backup = worker.finder.store.is_some().then(|| self.final_backup.seen.clone());
@@ -318,7 +321,7 @@ impl BackupDriver {
             .collect();
         let &(taken_unix, latest, _) =
             backups.iter().max_by_key(|(_, backup, _)| backup.rank(seen.record.era))?;
-        let id = latest.newest.as_str();
+        let id = latest.newest.clone();
         let copies = || backups.iter().filter(|(_, backup, _)| backup.newest == id);
         let mut on: Vec<String> = copies().map(|(_, _, name)| (*name).to_owned()).collect();
         on.sort();
@@ -326,48 +329,35 @@ impl BackupDriver {
         let drilled_unix = backups.iter().filter_map(|(_, backup, _)| backup.drilled).max();
         let verified_unix = backups.iter().filter_map(|(_, backup, _)| backup.verified).max();
         let sequence = latest.sequence();
-        Some(StatusBackup {
-            id: id.to_owned(),
-            taken_unix,
-            on,
-            stored,
-            drilled_unix,
-            verified_unix,
-            sequence,
-        })
+        Some(StatusBackup { id, taken_unix, on, stored, drilled_unix, verified_unix, sequence })
     }
 
     fn warnings(&self, context: &Context<'_>) -> Vec<Why> {
         let Some(worker) = &self.worker else { return Vec::new() };
-        let is_port_of_k3s = K3S_TCP_PORTS.contains(&worker.settings.gossip_port);
-        let listener_failure = context.listener().failure();
-        let faults = [
-            self.sources.output.peek(Clone::clone),
-            self.store_setup_error
-                .as_ref()
-                .map(|cause| warn_not_stored(cause, "correct that, then: systemctl restart muster")),
-            listener_failure.map(|cause| {
-                // If k3s has the port, do not advise freeing it, because that would mean stopping k3s.
-                let next = if is_port_of_k3s {
-                    "everything else works. To copy backups, set another gossip-port on all machines \
-                     within a few minutes"
-                } else {
-                    "free the port, or set another gossip-port on all machines within a few minutes; \
-                     tried again by itself"
-                };
-                let detail = format!("other machines cannot fetch backups here: {cause}");
-                Why::new(Rule::BackupNotShared, detail, next)
-            }),
-        ];
-        let checked = self.seen.store_check.as_ref().zip(worker.settings.backups.store.as_ref());
-        let store_fault = checked.and_then(|((_, check), store)| {
-            check.warning(store).or_else(|| check.find_write_only_note(store))
-        });
-        store_fault
-            .into_iter()
-            .chain(self.heartbeat.output.peek(|seen| seen.warnings.clone()))
-            .chain(faults.into_iter().flatten())
-            .collect()
+        let mut warnings = Vec::new();
+        if let Some((_, check)) = &self.seen.store_check
+            && let Some(store) = &worker.settings.backups.store
+        {
+            warnings.extend(check.warning(store).or_else(|| check.find_write_only_note(store)));
+        }
+        warnings.extend(self.heartbeat.output.peek(|seen| seen.warnings.clone()));
+        warnings.extend(self.sources.output.peek(Clone::clone));
+        if let Some(cause) = &self.store_setup_error {
+            warnings.push(warn_not_stored(cause, "correct that, then: systemctl restart muster"));
+        }
+        if let Some(cause) = context.listener().failure() {
+            // If k3s has the port, do not advise freeing it, because that would mean stopping k3s.
+            let next = if K3S_TCP_PORTS.contains(&worker.settings.gossip_port) {
+                "everything else works. To copy backups, set another gossip-port on all machines \
+                 within a few minutes"
+            } else {
+                "free the port, or set another gossip-port on all machines within a few minutes; \
+                 tried again by itself"
+            };
+            let detail = format!("other machines cannot fetch backups here: {cause}");
+            warnings.push(Why::new(Rule::BackupNotShared, detail, next));
+        }
+        warnings
     }
 }
 

@@ -34,12 +34,14 @@ pub(super) enum Finished {
         /// Whether the test may have failed only because this machine was overloaded.
         was_starved: bool,
     },
-    /// The backup's ID, and the cause if the upload failed.
-    Uploaded(String, Option<String>),
+    Uploaded {
+        id: String,
+        failure: Option<String>,
+    },
 }
 
-/// Logs a failure and returns its cause, with `Rule::K3sProxy` if the HTTP proxy configured for k3s is to blame.
-/// etcd's HTTP gateway then sends even its requests to the local etcd through that proxy, so no retry would help.
+/// Logs a failure and returns its cause. It adds `Rule::K3sProxy` if the HTTP proxy configured for k3s is to blame,
+/// as when etcd's HTTP gateway sends its requests for the local etcd through that proxy. No retry helps then.
 fn log_and_classify(cause: &anyhow::Error) -> (String, Option<Rule>) {
     let cause = log_and_return(Rule::BackupFailed, format!("{cause:#}"));
     let rule = logtext::read(&cause).pop().map(|finding| finding.pattern.rule);
@@ -71,9 +73,10 @@ impl Worker {
             RoutineStep::Make => {
                 let made =
                     self.maker.make(&self.finder.http, certificate, k3s_release, Reason::Schedule).await;
-                let made = made
-                    .map(|header| tracing::info!(id = header.id, revision = header.revision, "backup made"));
-                made_or_copied(made.context("no backup could be made"))
+                if let Ok(header) = &made {
+                    tracing::info!(id = header.id, revision = header.revision, "backup made");
+                }
+                made_or_copied(made.map(drop).context("no backup could be made"))
             }
             RoutineStep::Copy { id, from } => {
                 let copied = self.copy(&id, &from, cluster).await;
@@ -81,11 +84,9 @@ impl Worker {
             }
             RoutineStep::Test { id, from } => self.test(&id, &from).await,
             RoutineStep::Upload { id, keep } => {
-                let failed = self.upload(&id, certificate, recovery, keep.as_deref()).await.err();
-                Finished::Uploaded(
-                    id,
-                    failed.map(|cause| log_and_return(Rule::BackupNotStored, format!("{cause:#}"))),
-                )
+                let error = self.upload(&id, certificate, recovery, keep.as_deref()).await.err();
+                let failure = error.map(|cause| log_and_return(Rule::BackupNotStored, format!("{cause:#}")));
+                Finished::Uploaded { id, failure }
             }
         }
     }
@@ -117,6 +118,7 @@ impl Worker {
         let verify_and_save = move || -> anyhow::Result<()> {
             verify_backup(&file, &id, &cluster, &key)?;
             backup_dir.put(&id, &file)?;
+            // The closure owns the scratch directory, so that it lasts until here even if the step is cancelled.
             drop(scratch);
             Ok(())
         };
@@ -124,9 +126,8 @@ impl Worker {
     }
 
     async fn test(&self, id: &str, from: &[IpAddr]) -> Finished {
-        let result =
-            drill::run(&self.settings, &self.finder, id, &self.peer_endpoints(from), self.init.as_ref())
-                .await;
+        let peers = self.peer_endpoints(from);
+        let result = drill::run(&self.settings, &self.finder, id, &peers, self.init.as_ref()).await;
         let was_starved = result.as_ref().is_err_and(|cause| cause.is::<drill::MachineTooBusy>());
 
         let failure = match result {
@@ -134,21 +135,19 @@ impl Worker {
                 Rule::DrillFailed,
                 format!("backup {id} could not be restored in a test: {cause}"),
             )),
-            Ok(drilled) => {
-                tracing::info!(
-                    id,
-                    objects = drilled.objects,
-                    seconds = drilled.seconds,
-                    "a backup was tested"
-                );
+            Ok(drill::DrillResult { objects, seconds, .. }) => {
+                tracing::info!(id, objects, seconds, "a backup was tested");
                 None
             }
-            // The test gave no result, which is no failure. But a bad backup can look like an overloaded machine, so
-            // overload counts. The caller reports it only if the previous test failed too, hence "again".
             Err(cause) => {
                 tracing::info!(cause = format!("{cause:#}"), "this machine cannot test a backup now");
-                was_starved
-                    .then(|| format!("a test has failed again, so backup {id} may be bad, or {cause:#}"))
+                // A test without a result fails only if the machine seemed overloaded, as a bad backup can look like
+                // that. The message says "again", because it is shown only if the previous test has failed, too.
+                if was_starved {
+                    Some(format!("a test has failed again, so backup {id} may be bad, or {cause:#}"))
+                } else {
+                    None
+                }
             }
         };
         Finished::Tested { failure, was_starved }

@@ -1,6 +1,9 @@
 //! Fast failover: probes machines that seem to be down, and takes traffic away from the dead ones before
-//! Kubernetes notices: it "marks" their pods and endpoints (the "backends") as not ready, and aborts connections to
-//! a dead server's API. It also records the cluster's "origin": only a new cluster has fast failover on by default.
+//! Kubernetes notices. It "marks" their pods and endpoints (the "backends") as not ready, and aborts connections to
+//! a dead server's API.
+//!
+//! Fast failover is on by default only in a cluster that was created with it. The machine that creates a cluster
+//! notes that in a file, and later in an annotation on `kube-system`: the cluster's "origin".
 
 mod prober;
 mod sensors;
@@ -37,7 +40,7 @@ const CREATOR_FILE: &str = "created-cluster";
 const NO_ADMIN: &str = "there is no admin certificate";
 
 pub(super) struct FailoverDriver {
-    /// Reads the origin from an annotation on `kube-system`. A `Probe` is the handle of a sensor.
+    /// A `Probe` is the handle of any background sensor. Only the `Prober` sends probes over the network.
     origin: Probe<OriginSensor>,
     /// Lists the Nodes whose kubelets are late in renewing their Leases.
     overdue: Probe<OverdueSensor>,
@@ -74,9 +77,10 @@ impl Driver for FailoverDriver {
         // `backends` was started for `self.unreachable`. If the prober's list has changed since, ignore the reading,
         // because the pods of a newly dead machine would count as healthy.
         let is_same_list = self.unreachable.keys().eq(&probed.unreachable);
-        let reading =
-            self.backends.get(tick.now).filter(|reading| is_same_list && reading.began >= self.valid_from);
-        self.objects = reading.map(|reading| reading.objects);
+        self.objects = match self.backends.get(tick.now) {
+            Some(reading) if is_same_list && reading.began >= self.valid_from => Some(reading.objects),
+            _ => None,
+        };
         let creator_file = fs::known_there(&context.settings.state_dir.join(CREATOR_FILE));
 
         Failover {

@@ -21,8 +21,7 @@ const KUBELET_PORT: u16 = 10250;
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a machine that has never answered is probed again, in case a firewall was opened.
 const REPROBE_INTERVAL: Duration = Duration::from_secs(300);
-/// The limit applies to each round.
-const MAX_FIRST_PROBES: usize = 8;
+const MAX_FIRST_PROBES_PER_ROUND: usize = 8;
 
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Probed {
@@ -57,7 +56,8 @@ impl Prober {
         }
     }
 
-    async fn find_unreachable(&mut self, addresses: Vec<IpAddr>) -> BTreeSet<IpAddr> {
+    /// Probes the addresses, and records their answers. Returns those that have answered before, and are silent now.
+    async fn probe_and_record(&mut self, addresses: Vec<IpAddr>) -> BTreeSet<IpAddr> {
         let mut unreachable = BTreeSet::new();
         for (address, presence) in probe_all(addresses, self.ports).await {
             if presence == Presence::Answers {
@@ -97,14 +97,13 @@ impl Sensor for Prober {
         if !stalled.is_empty() {
             to_probe.extend(&targets.all);
         }
-        to_probe.extend(
-            targets.all.iter().filter(|address| self.needs_first_probe(address)).take(MAX_FIRST_PROBES),
-        );
+        let unprobed = targets.all.iter().filter(|address| self.needs_first_probe(address));
+        to_probe.extend(unprobed.take(MAX_FIRST_PROBES_PER_ROUND));
 
-        let unreachable = self.find_unreachable(to_probe.into_iter().collect()).await;
+        let unreachable = self.probe_and_record(to_probe.into_iter().collect()).await;
         output.publish(Probed { stalled, unreachable });
 
-        // Wait here for the interval, or until the targets change. The result is the caller's further pause.
+        // Wait out the interval here, so that new targets can cut it short. The caller then need not wait.
         match timeout(ROUND_INTERVAL, self.targets.changed()).await {
             Ok(Err(_closed)) => ROUND_INTERVAL,
             Ok(Ok(())) | Err(_) => Duration::ZERO,

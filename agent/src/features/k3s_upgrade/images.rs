@@ -24,31 +24,34 @@ pub(super) struct Images {
 }
 
 impl Images {
-    /// Notes which archive is missing. Returns the newest release whose images are here, or `None` on a machine that
-    /// uses no archive. `upgraded_to` is the cluster's release, if this machine's archive may be older than that.
-    pub(super) fn observe(
+    /// Notes which archive is missing: that of a pending upgrade (`upgrade_target`), or else that of a completed one
+    /// (`upgraded_to`). Returns the newest release whose images are here, or `None` on a machine that uses no archive.
+    pub(super) fn update_from_disk(
         &mut self,
         paths: &Paths,
         running_release: Option<&str>,
         upgrade_target: Option<&str>,
         upgraded_to: Option<&str>,
     ) -> Option<String> {
+        self.is_for_current_release = upgrade_target.is_none();
+        self.missing_release = None;
         let names = archive::names(&paths.data_dir);
-        // If the directory is unreadable, assume that the machine needs an archive, so that its upgrade waits.
-        let has_no_archive = names.is_absent() || names.yes().is_some_and(|names| names.is_empty());
-        let uses_archive = !has_no_archive;
+        // If the directory is unreadable, assume that the machine uses an archive, so that its upgrade waits.
+        let uses_no_archive = names.is_absent() || names.yes().is_some_and(|names| names.is_empty());
+        if uses_no_archive {
+            return None;
+        }
+
         let has_archive_of = |release| {
             names.yes().is_some_and(|names| names.iter().any(|name| archive::is_of_release(name, release)))
         };
-        let missing =
-            upgrade_target.or(upgraded_to).filter(|release| uses_archive && !has_archive_of(release));
-        self.is_for_current_release = upgrade_target.is_none();
-        self.missing_release = missing.map(str::to_owned);
-        if !uses_archive {
-            return None;
+        if let Some(needed) = upgrade_target.or(upgraded_to)
+            && !has_archive_of(needed)
+        {
+            self.missing_release = Some(needed.to_owned());
+            return running_release.map(str::to_owned);
         }
-        let newest = if missing.is_none() { upgrade_target.or(running_release) } else { running_release };
-        newest.map(str::to_owned)
+        upgrade_target.or(running_release).map(str::to_owned)
     }
 
     pub(super) fn missing_release(&self) -> Option<&str> {
@@ -119,7 +122,7 @@ mod tests {
     fn an_upgrade_waits_while_the_archives_cannot_be_listed() {
         let root = tempfile::tempdir().unwrap();
         let paths = Paths::under(root.path());
-        let here = || Images::default().observe(&paths, Some("old"), Some("new"), None);
+        let here = || Images::default().update_from_disk(&paths, Some("old"), Some("new"), None);
         assert_eq!(here(), None);
         fs::create_directory(&paths.data_dir.join("agent"), 0o700).unwrap();
         fs::write_atomic(&paths.data_dir.join("agent/images"), b"", 0o600).unwrap();

@@ -47,6 +47,23 @@ fn find_release_with_chart<'a>(record: &Record, context: &'a Context<'_>) -> Opt
         .then_some(next)
 }
 
+impl UpgradeDriver {
+    /// The download of the missing archive, unless it must wait for k3s's binary.
+    fn find_possible_fetch(&self, context: &Context<'_>) -> Option<FetchImages> {
+        let release = self.images.missing_release()?;
+        let is_current_release = self.images.is_for_current_release;
+        // Wait for the engine's download of k3s, because this job would write the same binary.
+        if context.k3s().fetch.is_busy() {
+            return None;
+        }
+        // The archive of the cluster's current release is fetched only after that release's binary is installed.
+        if is_current_release && context.k3s().installed() != Some(release) {
+            return None;
+        }
+        Some(FetchImages { release: release.to_owned(), is_current_release })
+    }
+}
+
 impl Driver for UpgradeDriver {
     type Feature = K3sUpgrade;
     const REQUESTS: &[RequestFile] = &[RequestFile::of::<Upgrade>()];
@@ -65,10 +82,9 @@ impl Driver for UpgradeDriver {
         let release = &k3s.running;
         let next = find_upcoming_release(release, record, peers);
         let upgraded_to = k3s.upgraded_to(record, peers);
-        let images_release =
-            self.images.observe(&k3s.paths, release.running.as_deref(), next, upgraded_to.as_deref());
+        let running = release.running.as_deref();
+        let images_release = self.images.update_from_disk(&k3s.paths, running, next, upgraded_to.as_deref());
 
-        // `images.lacks()` is the release whose archive is missing.
         let attempt = context
             .attempts::<FetchImages>()
             .find(|(step, _)| self.images.missing_release() == Some(&step.release));
@@ -76,35 +92,24 @@ impl Driver for UpgradeDriver {
 
         // Request no download while one runs or is in backoff. `supply` warns meanwhile, with specific advice.
         let is_due = attempt.is_none_or(|(_, attempt)| attempt.may_retry(now));
-        // Also wait for the engine's download of k3s, because this job would write the same binary.
-        let may_begin = is_due && !k3s.fetch.is_busy();
-        // The archive of the cluster's current release is fetched only after that release's binary is installed.
-        let awaits_binary =
-            self.images.is_for_current_release && k3s.installed() != self.images.missing_release();
-        let due_image_fetch = match self.images.missing_release() {
-            Some(release) if may_begin && !awaits_binary => Some(FetchImages {
-                release: release.to_owned(),
-                is_current_release: self.images.is_for_current_release,
-            }),
-            _ => None,
-        };
+        let due_image_fetch = if is_due { self.find_possible_fetch(context) } else { None };
+
         // A restore loses the upgrade request, which the feature then recreates from the backup's release.
-        let may_be_restored = record.is_member_server() && record.wanted_upgrade().is_none();
-        let read_restored =
-            || RESTORED_RELEASE.read(state_dir).assume_absent("the next tick reads the file again");
-        let crd_objection =
+        let restored_release = if record.is_member_server() && record.wanted_upgrade().is_none() {
+            RESTORED_RELEASE.read(state_dir).assume_absent("the next tick reads the file again")
+        } else {
+            None
+        };
+        let crd_blocker =
             find_release_with_chart(record, context).and_then(|next| self.crd_check.get(now).object_to(next));
+        let host_blocker = release.staged.as_deref().and_then(|next| context.find_host_blocker(next));
         K3sUpgrade {
             etcd_minor_version: context.health.etcd_version(now),
-            unfit_reason: release
-                .staged
-                .as_deref()
-                .and_then(|next| context.find_host_blocker(next))
-                .or(crd_objection),
+            unfit_reason: host_blocker.or(crd_blocker),
             images_release,
             is_fetching_images: self.images.is_in_first_attempt(),
             due_image_fetch,
-            restored_release: may_be_restored.then(read_restored).flatten(),
+            restored_release,
             request: requests::read_unexpired(state_dir, record).ok().flatten(),
         }
     }

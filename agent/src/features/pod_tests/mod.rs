@@ -80,12 +80,10 @@ impl Driver for PodTestDriver {
     }
 
     async fn read(&mut self, _: Tick<'_>, context: &Context<'_>) -> PodTests {
-        // Failed tests do not count as started, so they stay in the plan, and are reported and retried.
+        // A test that could not run does not count as started, so it is planned again.
         let attempts = context.attempts::<Assignment>().filter(|(_, attempt)| attempt.failure.is_none());
-        PodTests::new(
-            self.read_own_test(context),
-            attempts.map(|(assignment, _)| assignment.clone()).collect(),
-        )
+        let started = attempts.map(|(assignment, _)| assignment.clone()).collect();
+        PodTests::new(self.read_own_test(context), started)
     }
 
     fn update_sensors(&mut self, seen: View<'_, PodTests>, context: &Context<'_>) {
@@ -157,28 +155,27 @@ impl PodTestDriver {
 
     fn update_prober(&mut self, seen: View<'_, PodTests>, context: &Context<'_>, role: K3sRole) {
         if !seen.own.test.network.is_probed {
-            return self.network.stop();
+            self.network.stop();
+            return;
         }
 
         let reader = Reader { role, ..context.reader() };
-        let PodTestDriver { network, peers, .. } = self;
         // Where the cluster has dedicated load balancers, they hold the floating address instead of the servers.
         let servers_hold_address = role == K3sRole::Server && !seen.heard().any(|peer| peer.balances);
         let floating = if servers_hold_address { context.settings.floating_address } else { None };
         let wanted = Peers { machines: list_peers(seen.shared()), floating };
-        peers.send_if_modified(|current| {
-            let previous = std::mem::replace(current, wanted);
-            previous != *current
-        });
+        if *self.peers.borrow() != wanted {
+            self.peers.send_replace(wanted);
+        }
 
-        network.run_if(true, || Prober {
+        self.network.run_if(true, || Prober {
             reader,
             init: context.k3s().init.kind(),
             node: context.node.name.clone(),
             address: seen.node.address,
             cluster_domain: context.settings.k3s.cluster_domain.clone(),
             started_at: seen.now,
-            peers: peers.subscribe(),
+            peers: self.peers.subscribe(),
             targets: None,
             failed_rounds: 0,
         });

@@ -17,6 +17,8 @@ use super::visitor::visit;
 use crate::engine::client::Reader;
 use crate::engine::tasks::{Output, Sensor};
 
+const DNS_PORT: u16 = 53;
+const HTTP_PORT: u16 = 80;
 const STEADY_INTERVAL: Duration = Duration::from_secs(60);
 /// After a failure, the interval grows by this step with each round.
 const RETRY_STEP: Duration = Duration::from_secs(2);
@@ -46,22 +48,24 @@ pub(super) struct Prober {
 }
 
 impl Prober {
-    async fn find_targets(&mut self, now: Instant) -> anyhow::Result<NetworkTargets> {
+    /// The cached targets if they are still valid. Otherwise it reads them from the API, and updates the cache.
+    async fn load_targets(&mut self, now: Instant) -> anyhow::Result<NetworkTargets> {
         let has_same_peers = !self.peers.has_changed()?;
-        // A new cluster's ingress appears late, so the cache lives no longer than the prober had run before it.
-        if let Some((cached_at, targets)) = &self.targets
-            && has_same_peers
-            && now < *cached_at + TARGETS_LIFETIME.min(*cached_at - self.started_at)
-        {
-            return Ok(targets.clone());
+        if has_same_peers && let Some((cached_at, targets)) = &self.targets {
+            // Soon after the prober's start the cache expires quickly, because a new cluster's ingress appears late.
+            let prober_age_when_cached = *cached_at - self.started_at;
+            if now < *cached_at + TARGETS_LIFETIME.min(prober_age_when_cached) {
+                return Ok(targets.clone());
+            }
         }
 
         let Peers { machines: peers, floating } = self.peers.borrow_and_update().clone();
         let api = self.reader.kube().required("k3s has not written its certificates")?;
         let controller = api.as_network_controller(&self.reader.paths).required("k3s has no controller")?;
         let mut targets = api.find_network_targets(&controller, &self.node, &peers).await?;
-        if targets.addresses.iter().any(|(target, _)| *target == Target::OwnIngress) {
-            targets.addresses.extend(floating.map(|at| (Target::FloatingIngress, SocketAddr::new(at, 80))));
+        let has_ingress = targets.addresses.iter().any(|(target, _)| *target == Target::OwnIngress);
+        if has_ingress && let Some(floating) = floating {
+            targets.addresses.push((Target::FloatingIngress, SocketAddr::new(floating, HTTP_PORT)));
         }
         if self.reader.role == K3sRole::Server {
             // A "portless" Service is a LoadBalancer Service whose port another pod has taken on the nodes.
@@ -99,42 +103,43 @@ impl Prober {
 
     async fn resolves_outside_names(&self) -> bool {
         let servers = muster_host::upstream_name_servers(&muster_host::Tree::new(&self.reader.paths.root));
-        let addresses = servers.into_iter().map(|server| (server, 53).into());
+        let addresses = servers.into_iter().map(|server| (server, DNS_PORT).into());
         task::blocking(move || network_probe::any_resolves_root(addresses)).await
     }
 
     async fn probe_all_targets(&mut self) -> anyhow::Result<Round> {
         let began = clock::now();
-        let NetworkTargets { sources, mut addresses, policies } = self.find_targets(began).await?;
+        let NetworkTargets { sources, mut addresses, policies } = self.load_targets(began).await?;
         let dns = addresses.iter().find(|(target, _)| *target == Target::Dns).map(|(_, address)| *address);
-        addresses.extend(dns.map(|address| (Target::HostDns, address)));
-        if let Some(dns) = dns
-            && self.resolves_outside_names().await
-        {
-            addresses.push((Target::OutsideNames, dns));
-            let domains = network_probe::list_search_domains(&self.reader.paths).unwrap_or_default();
-            addresses.extend(domains.into_iter().map(|domain| (Target::SearchDomain(domain), dns)));
+        if let Some(dns) = dns {
+            addresses.push((Target::HostDns, dns));
+            if self.resolves_outside_names().await {
+                addresses.push((Target::OutsideNames, dns));
+                let domains = network_probe::list_search_domains(&self.reader.paths).unwrap_or_default();
+                addresses.extend(domains.into_iter().map(|domain| (Target::SearchDomain(domain), dns)));
+            }
         }
 
         let name = format!("kubernetes.default.svc.{}", self.cluster_domain);
-        // Most probes are collected, and sent from a pod in one batch. The arms that `continue` get their result here.
         let mut probes = Vec::new();
         let mut batched_targets = Vec::new();
         let mut results = Vec::new();
         for (target, address) in addresses {
-            probes.push(match &target {
+            let probe = match &target {
+                // These are sent below, from a pod and in one batch.
                 Target::Service => NetworkProbe::Connect(address),
                 Target::Machine(_) => NetworkProbe::Reach(address),
                 Target::Dns => NetworkProbe::Resolve { server: address, name: name.clone() },
+                Target::OutsideNames => NetworkProbe::ResolveRoot(address),
+                Target::SearchDomain(domain) => {
+                    NetworkProbe::Search { server: address, domain: domain.clone() }
+                }
+                // These get their result at once, on the host.
                 Target::HostDns => {
                     let probe = NetworkProbe::Resolve { server: address, name: name.clone() };
                     let error = task::blocking(move || probe.find_error()).await;
                     results.push(ProbeResult { target, address, error });
                     continue;
-                }
-                Target::OutsideNames => NetworkProbe::ResolveRoot(address),
-                Target::SearchDomain(domain) => {
-                    NetworkProbe::Search { server: address, domain: domain.clone() }
                 }
                 Target::PortlessService(_) => {
                     let error = Some("another pod has its port on the nodes".to_owned());
@@ -145,7 +150,8 @@ impl Prober {
                     results.extend(self.visit_ingress(target, address).await);
                     continue;
                 }
-            });
+            };
+            probes.push(probe);
             batched_targets.push((target, address));
         }
 

@@ -16,7 +16,8 @@ use tokio::time::sleep;
 use crate::engine::client::Writer;
 
 /// How long an obstacle may last before the test fails. Even a healthy start has some, such as a network that is
-/// not up yet. A machine asks for a test up to 35 s after its pods get stuck, and the fault must show within 90 s.
+/// not up yet. It cannot be much longer, because stuck pods must be reported within 90 s, and the machine may take
+/// 35 s of that to ask for a test.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long a pod may fail to start without a visible obstacle before the test fails.
 const WAITING_TIMEOUT: Duration = Duration::from_secs(75);
@@ -72,8 +73,8 @@ impl Tester {
         }
     }
 
-    /// Watches one test pod. Returns `Passed` or `Skipped`, or `None` after a timeout. A failure is answered at once,
-    /// but is never final, because the pod may still start.
+    /// Watches one test pod. Returns `Passed` or `Skipped`, or `None` after a timeout. A failure is not returned. It is
+    /// sent as the answer while the watch goes on, because the pod may still start.
     async fn make_attempt(&self) -> anyhow::Result<Option<PodResult>> {
         if !self.is_enabled {
             return Ok(Some(PodResult::Skipped));
@@ -81,7 +82,7 @@ impl Tester {
         let _slot = if self.is_self_test { None } else { Some(self.slots.acquire().await?) };
         let pod = self.connect()?;
         let began = clock::now();
-        let mut reported_cause = None;
+        let mut reported_cause: Option<String> = None;
         let mut api_answered_at = began;
 
         let result = loop {
@@ -106,8 +107,8 @@ impl Tester {
                 Ok(_) | Err(_) => None,
             };
 
-            if let Some((failed_part, cause)) =
-                failure.filter(|(_, cause)| reported_cause.as_ref() != Some(cause))
+            if let Some((failed_part, cause)) = failure
+                && reported_cause.as_ref() != Some(&cause)
             {
                 self.send_answer(PodResult::Failed(cause.clone()), failed_part).await?;
                 tracing::warn!(node = %self.assignment.node, "the pod test fails: {cause}");
@@ -116,6 +117,7 @@ impl Tester {
             if elapsed >= ATTEMPT_TIMEOUT {
                 break None;
             }
+            // Poll less often the longer the pod takes.
             sleep((elapsed / 8).clamp(FAST_INTERVAL, SLOW_INTERVAL)).await;
         };
 

@@ -45,9 +45,10 @@ fn names(directory: &Path) -> anyhow::Result<Vec<String>> {
 /// Whether a directory has something that other servers may lack: a manual snapshot, an earlier database, or the
 /// key of a root CA.
 fn has_unique_files(directory: &Path, paths: &Paths) -> anyhow::Result<bool> {
-    // If `server/db` is on a disk of its own, its content was moved aside within it, into `directory`.
-    let is_database = resolved(&paths.data_dir.join("server/db"))?.as_deref() == directory.parent();
-    let db = if is_database { directory.to_owned() } else { directory.join("server/db") };
+    // If `server/db` is on a disk of its own, its content is moved aside on that disk. `directory` is then inside
+    // `server/db`, and is itself the old `db`.
+    let is_old_db = resolved(&paths.data_dir.join("server/db"))?.as_deref() == directory.parent();
+    let db = if is_old_db { directory.to_owned() } else { directory.join("server/db") };
     let is_root_ca = |name: &String| name.starts_with("root-ca") || name.starts_with("intermediate-ca");
 
     Ok(names(&db)?.iter().any(|name| !USUAL_IN_DB.contains(&name.as_str()))
@@ -93,6 +94,7 @@ struct Pruner {
 }
 
 impl Pruner {
+    /// The directories that may be deleted now.
     fn find_discarded(&self, mounts: &Mounts, now_unix: i64) -> anyhow::Result<Vec<PathBuf>> {
         let mut redundant = Vec::new();
         for directory in list_discarded(&self.paths.data_dir)? {
@@ -219,11 +221,14 @@ impl Driver for PruningDriver {
         _: View<'_, Pruning>,
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
-        let PruneStep::DeleteData(data) = step.into_inner() else {
-            let deletion = programs::delete_unused(controls.k3s().paths.data_dir.clone());
-            let forget =
-                |driver: &mut Self, ()| driver.programs.output.amend(|has_unused| *has_unused = false);
-            return Ok(controls.start_job(deletion, forget));
+        let data = match step.into_inner() {
+            PruneStep::DeleteData(data) => data,
+            PruneStep::DeletePrograms => {
+                let deletion = programs::delete_unused(controls.k3s().paths.data_dir.clone());
+                let clear_reading =
+                    |driver: &mut Self, ()| driver.programs.output.amend(|has_unused| *has_unused = false);
+                return Ok(controls.start_job(deletion, clear_reading));
+            }
         };
 
         let pruner = Pruner { paths: controls.k3s().paths.clone(), branch: data.branch };

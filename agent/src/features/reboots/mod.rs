@@ -47,16 +47,14 @@ impl Driver for RebootDriver {
         let follows_flags = setting != config::Reboots::ByHand;
         let is_needed = self.is_ordered || (follows_flags && REBOOT_FLAGS.iter().any(is_set));
 
-        Reboots {
-            is_needed,
-            is_forced: setting == config::Reboots::Forced,
-            inhibitor: is_needed
-                .then(|| inhibitor::find_reboot_obstacle(&context.k3s().paths.root))
-                .flatten(),
-            past_reboots: is_needed
-                .then(|| recent_reboots::read(&context.settings.state_dir, clock::wall_seconds())),
-            ..Reboots::default()
+        let is_forced = setting == config::Reboots::Forced;
+        let mut facts = Reboots { is_needed, is_forced, ..Reboots::default() };
+        if is_needed {
+            facts.inhibitor = inhibitor::find_reboot_obstacle(&context.k3s().paths.root);
+            let state_dir = &context.settings.state_dir;
+            facts.past_reboots = Some(recent_reboots::read(state_dir, clock::wall_seconds()));
         }
+        facts
     }
 
     async fn perform(
@@ -70,8 +68,8 @@ impl Driver for RebootDriver {
         }
 
         if !controls.has_traffic_moved_away() {
-            // The load balancers still send clients here, so wait. Hand over etcd's leadership meanwhile. etcd
-            // drops writes while its leader changes, and during the shutdown that would hit all reconnecting clients.
+            // The load balancers still send clients here, so wait. Use the time to hand over etcd's leadership: etcd
+            // drops writes while its leader changes, which would hurt more later, when all clients reconnect.
             if step.get().role == Role::Server {
                 controls.hand_over_etcd_leadership().await;
             }

@@ -110,12 +110,13 @@ impl Handover {
             return not_found();
         }
         let request_target = request_target(&requester, &key);
-        let verified = self.challenges.verify(request, |challenge, proof| {
+        let answered_challenge = self.challenges.verify(request, |challenge, proof| {
             let signed =
                 signed::verify_signed(&self.cluster, &text_to_sign(challenge, &request_target), proof);
             signed.is_ok_and(|(signed_by, _)| signed_by == requester)
         });
-        let Some(challenge) = verified else { return Some(self.challenges.issue()) };
+        let Some(challenge) = answered_challenge else { return Some(self.challenges.issue()) };
+
         let message = text_to_sign(&challenge, &request_target);
         let secret =
             if is_member { next.text() } else { NextWorkerToken::derive(&self.cluster, &next.token).text() };
@@ -150,26 +151,31 @@ impl TokenClient {
     pub(crate) async fn ask<T>(&self, at: SocketAddr, parse: fn(&[u8]) -> Option<T>) -> anyhow::Result<T> {
         let private_key = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new());
         let private_key = private_key.ok().context("no random bytes")?;
-        let public = private_key.compute_public_key().ok().context("no key could be made")?;
-        let request_target = request_target(self.signer.node_id(), public.as_ref());
+        let public_key = private_key.compute_public_key().ok().context("no key could be made")?;
+        let request_target = request_target(self.signer.node_id(), public_key.as_ref());
         let url = format!("http://{at}{request_target}");
+
         let challenge = request_challenge(&self.http, &url, REPLY_TIMEOUT).await?;
         let message = text_to_sign(&challenge, &request_target);
-        let proof = format!("Muster {challenge}:{}", self.signer.sign(&self.cluster, &message, ""));
+        let no_payload = "";
+        let proof = format!("Muster {challenge}:{}", self.signer.sign(&self.cluster, &message, no_payload));
         let credentials = Credentials::Proof(&proof);
         let ask = HttpRequest { credentials, ..HttpRequest::anonymous(&url, REPLY_TIMEOUT, MAX_REPLY_BYTES) };
         let answer = self.http.get(&ask).await?;
         ensure!(answer.status == 200, "{at} answers {}", answer.status);
-        let text = String::from_utf8_lossy(&answer.body);
-        let (signed_by, text) = signed::verify_signed(&self.cluster, &message, &text)
+
+        let body = String::from_utf8_lossy(&answer.body);
+        let (signed_by, payload) = signed::verify_signed(&self.cluster, &message, &body)
             .ok()
             .with_context(|| format!("{at} gives no signed answer"))?;
         ensure!(self.trusted.contains(&signed_by), "{at} is not a server that this machine knows");
+
         let decrypt = || {
-            let reply: SealedToken = serde_json::from_str(text).ok()?;
+            let reply: SealedToken = serde_json::from_str(payload).ok()?;
             let key = derive_key(private_key, &hex::decode(reply.key).ok()?, &message)?;
             let mut sealed = zeroize::Zeroizing::new(hex::decode(reply.sealed).ok()?);
-            parse(key.open_in_place(nonce(), Aad::empty(), &mut sealed).ok()?)
+            let plaintext = key.open_in_place(nonce(), Aad::empty(), &mut sealed).ok()?;
+            parse(plaintext)
         };
         decrypt().with_context(|| format!("the answer of {at} cannot be read"))
     }
@@ -198,9 +204,8 @@ mod tests {
     fn serve(handover: &Arc<Handover>) -> HttpServer {
         let answering = Arc::clone(handover);
         let answers = Arc::new(move |request: &Request<_>| {
-            respond_now(
-                answering.answer(request).unwrap_or_else(|| Response::new(Body::from("another path"))),
-            )
+            let answer = answering.answer(request);
+            respond_now(answer.unwrap_or_else(|| Response::new(Body::from("another path"))))
         });
         HttpServer::start(([127, 0, 0, 1], 0).into(), answers, CONNECTION_TIMEOUT)
     }

@@ -36,6 +36,7 @@ use crate::engine::listen::{Route, route};
 /// How long the new token stays on offer, for machines that were off during the rotation.
 const HANDOVER_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);
 const NOT_RECEIVED: &str = "the new token has not been received yet";
+const NO_SUCCESSOR: &str = "offers a token that does not follow this machine's";
 
 pub(super) struct TokenDriver {
     state_dir: PathBuf,
@@ -85,8 +86,11 @@ impl Driver for TokenDriver {
     }
 
     async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> Token {
-        let tokens = if tick.record.certificate.is_some() { self.observe() } else { None };
-        Token { tokens, claim: self.claim() }
+        if tick.record.certificate.is_none() {
+            return Token { tokens: None, claim: self.claim() };
+        }
+        self.reload_token_file();
+        Token { tokens: self.observe(), claim: self.claim() }
     }
 
     fn update_sensors(&mut self, seen: View<'_, Token>, _: &Context<'_>) {
@@ -112,7 +116,7 @@ impl Driver for TokenDriver {
             TokenStep::Ask(servers) => return self.ask(&servers, &seen.peers.removed, controls),
             TokenStep::RestartAfter(wait) => {
                 self.restart_at = Some(clock::now() + wait);
-                None
+                return Ok(Outcome::Begun);
             }
             TokenStep::Accept => {
                 if let Some(worker) = &mut self.worker {
@@ -126,11 +130,12 @@ impl Driver for TokenDriver {
             TokenStep::ListWorkers(workers) => self.next.clone().map(|next| NextToken { workers, ..next }),
             TokenStep::Reach(stage) => self.next.clone().map(|next| NextToken { stage, ..next }),
         };
-        // Save only if the file is unchanged, because `muster token rotate` may have written it since the decision.
-        match to_save {
-            Some(next) if self.modified_at() == self.mtime_at_last_read => self.save(next, controls.wake),
-            _ => Ok(Outcome::Begun),
+        let Some(next) = to_save else { return Ok(Outcome::Begun) };
+        // `muster token rotate` may have written the file since the decision. The next tick then decides again.
+        if self.modified_at() != self.mtime_at_last_read {
+            return Ok(Outcome::Begun);
         }
+        self.save(next, controls.wake)
     }
 
     fn supply(&self, seen: View<'_, Token>, supplies: &mut Supplies) {
@@ -150,42 +155,55 @@ impl Driver for TokenDriver {
     }
 }
 
-/// The cluster token in the settings, unless Muster starts at the stage `Used`. The settings then already have the
-/// new token, but the process still accepts the old worker token, and must restart at the end of the rotation to
-/// drop it. Returning the old token causes that restart.
+/// The token with which this process counts as started. At the end of a rotation, Muster restarts unless that is
+/// the new token.
+///
+/// It is the token in the settings, except at the stage `Used`, where it is the old token. The settings then have
+/// the new token already, but the process still accepts the old worker token, and needs the restart to drop it.
 fn find_starting_token(settings: &Settings) -> Option<Secret> {
     let token = settings.token.cluster()?;
     let next = next_token_file::FILE
         .read(&settings.state_dir)
         .assume_absent("an unreadable file already stops the settings from loading");
-    let unfinished_rotation = next.filter(|next| next.stage == Stage::Used && next.token == *token);
-    let old_token = unfinished_rotation.map(|next| next.tokens()).and_then(|(_sending, accepted)| accepted);
-    old_token.or_else(|| Some(token.clone()))
+    if let Some(next) = next
+        && next.stage == Stage::Used
+        && next.token == *token
+        && let (_sending, Some(old_token)) = next.tokens()
+    {
+        return Some(old_token);
+    }
+    Some(token.clone())
 }
 
 impl TokenDriver {
-    fn observe(&mut self) -> Option<TokenSeen> {
+    /// Updates `next` if the token file has changed. A worker does not use that file.
+    fn reload_token_file(&mut self) {
+        let Some(starting_token) = &self.starting_token else { return };
+        let modified_at = self.modified_at();
+        if modified_at == self.mtime_at_last_read {
+            return;
+        }
+        self.mtime_at_last_read = modified_at;
+        // Drop a received token, so that it cannot replace one that a command has just written.
+        self.received = None;
+        // If the file is damaged, the last token stays in use. Loading the settings reports the damage.
+        if let Ok(next) = next_token_file::FILE.read(&self.state_dir).into_result() {
+            self.next = next.filter(|next| next.supersedes(starting_token));
+        }
+    }
+
+    fn observe(&self) -> Option<TokenSeen> {
         if let Some(worker) = &self.worker {
             return Some(worker.observe(self.restart_at.is_some()));
         }
-        let starting_token = self.starting_token.clone()?;
-        let modified_at = self.modified_at();
-        if modified_at != self.mtime_at_last_read {
-            self.mtime_at_last_read = modified_at;
-            // Drop a received token, so that it cannot replace one that a command has just written.
-            self.received = None;
-            // If the file is damaged, the last token stays in use. Loading the settings reports the damage.
-            if let Ok(next) = next_token_file::FILE.read(&self.state_dir).into_result() {
-                self.next = next.filter(|next| next.supersedes(&starting_token));
-            }
-        }
+        let starting_token = self.starting_token.as_ref()?;
         let without_secret = |next: &NextToken| TokenChange::of(next, self.id(&next.token));
-        let succeeds_saved =
+        let is_successor =
             |token| self.next.as_ref().is_some_and(|saved| successor::is_older(&saved.token, token));
         Some(TokenSeen {
-            id_at_start: self.id(&starting_token),
+            id_at_start: self.id(starting_token),
             next: self.next.as_ref().map(without_secret),
-            received: self.received.as_ref().map(|new| (without_secret(new), succeeds_saved(&new.token))),
+            received: self.received.as_ref().map(|new| (without_secret(new), is_successor(&new.token))),
             is_restart_scheduled: self.restart_at.is_some(),
         })
     }
@@ -214,10 +232,7 @@ impl TokenDriver {
             let starting_token = worker.starting_token.clone();
             let request = async move {
                 let token = client.ask(server, NextWorkerToken::parse).await.context(NOT_RECEIVED)?;
-                ensure!(
-                    token.replaces(&starting_token),
-                    "{server} offers a token that does not follow this machine's"
-                );
+                ensure!(token.replaces(&starting_token), "{server} {NO_SUCCESSOR}");
                 Ok(Worker { starting_token, received: Some(token) })
             };
             return Ok(controls.start_job(request, |driver: &mut Self, worker| driver.worker = Some(worker)));
@@ -226,10 +241,7 @@ impl TokenDriver {
         let starting_token = self.starting_token.clone().context("this machine has no token")?;
         let request = async move {
             let token = client.ask(server, NextToken::parse).await.context(NOT_RECEIVED)?;
-            ensure!(
-                token.supersedes(&starting_token),
-                "{server} offers a token that does not follow this machine's"
-            );
+            ensure!(token.supersedes(&starting_token), "{server} {NO_SUCCESSOR}");
             Ok(token)
         };
         Ok(controls.start_job(request, |driver: &mut Self, token| driver.received = Some(token)))
@@ -257,8 +269,10 @@ impl TokenDriver {
             let id = |worker: &Worker| GroupToken::Worker(worker.starting_token.clone()).id(&self.cluster);
             return TokenClaim { uses: self.worker.as_ref().map(id), worker: true, ..TokenClaim::default() };
         };
-        let unchanged = || TokenClaim { uses: Some(self.id(starting_token)), ..TokenClaim::default() };
-        self.next.as_ref().map_or_else(unchanged, |next| next.claim(|token| self.id(token)))
+        match &self.next {
+            Some(next) => next.claim(|token| self.id(token)),
+            None => TokenClaim { uses: Some(self.id(starting_token)), ..TokenClaim::default() },
+        }
     }
 }
 

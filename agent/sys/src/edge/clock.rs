@@ -77,8 +77,10 @@ pub fn process_seconds(pid: u32) -> Option<i64> {
     let stat =
         super::fs::known_text(format!("/proc/{pid}/stat").as_ref()).assume_absent("the process has ended")?;
     // The start time is field 22. Count from field 3, because field 2, the name in parentheses, may contain spaces.
-    let started_ticks: i64 = stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()?;
-    Some(clock_gettime(ClockId::CLOCK_BOOTTIME).ok()?.tv_sec() + 1 - started_ticks / TICKS_PER_SECOND)
+    let (_, from_field_3) = stat.rsplit_once(") ")?;
+    let started_ticks: i64 = from_field_3.split(' ').nth(22 - 3)?.parse().ok()?;
+    let uptime_rounded_up = clock_gettime(ClockId::CLOCK_BOOTTIME).ok()?.tv_sec() + 1;
+    Some(uptime_rounded_up - started_ticks / TICKS_PER_SECOND)
 }
 
 /// How well the kernel's wall clock is synchronised.
@@ -101,18 +103,18 @@ pub fn read_sync_state() -> std::io::Result<ClockSync> {
     // SAFETY: `timex` is plain numbers, for which all zeroes are valid; with `modes` zero the kernel only
     // writes to it.
     #[expect(unsafe_code, reason = "no safe wrapper of this call exists")]
-    let (state, clock_state) = unsafe {
-        let mut clock_state: libc::timex = std::mem::zeroed();
-        (libc::adjtimex(&raw mut clock_state), clock_state)
+    let (state, timex) = unsafe {
+        let mut timex: libc::timex = std::mem::zeroed();
+        (libc::adjtimex(&raw mut timex), timex)
     };
     if state < 0 {
         return Err(std::io::Error::last_os_error());
     }
-    let units_per_microsecond = if clock_state.status & libc::STA_NANO == 0 { 1 } else { 1_000 };
+    let units_per_microsecond = if timex.status & libc::STA_NANO == 0 { 1 } else { 1_000 };
+    let pending_correction = timex.offset.unsigned_abs() / units_per_microsecond;
     Ok(ClockSync {
-        synchronised: state != libc::TIME_ERROR && clock_state.status & libc::STA_UNSYNC == 0,
-        offset_micros: (clock_state.offset.unsigned_abs() / units_per_microsecond)
-            .max(clock_state.esterror.unsigned_abs()),
+        synchronised: state != libc::TIME_ERROR && timex.status & libc::STA_UNSYNC == 0,
+        offset_micros: pending_correction.max(timex.esterror.unsigned_abs()),
     })
 }
 

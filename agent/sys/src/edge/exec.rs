@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
+use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 
 /// A command that could not be run to its end, or ended badly.
@@ -36,6 +37,7 @@ pub struct Output {
 
 /// Where Linux has its programs.
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const MAX_STDERR_BYTES: usize = 4_096;
 
 /// Runs a program to its end and returns its output, whatever its exit code.
 pub async fn output(program: &str, args: &[&str], timeout: Duration) -> Result<Output, ExecError> {
@@ -167,7 +169,6 @@ pub async fn run_bounded(
     environment: &[(&str, String)],
     bounds: Bounds,
 ) -> Result<String, BoundedError> {
-    use tokio::io::{AsyncRead, AsyncReadExt};
     #[cfg(feature = "testing")]
     if let Some(seam) = crate::edge::seam::current() {
         return Ok(seam.run_command(&format!("{program} {}", args.join(" ")))?);
@@ -185,25 +186,20 @@ pub async fn run_bounded(
         .spawn()?;
     let id = child.id().and_then(|id| i32::try_from(id).ok()).map(nix::unistd::Pid::from_raw);
     let mut group = ProcessGroup(id);
-    async fn read_limited(pipe: Option<impl AsyncRead + Unpin>, limit: usize) -> std::io::Result<Vec<u8>> {
-        let mut bytes = Vec::new();
-        if let Some(pipe) = pipe {
-            pipe.take(limit as u64 + 1).read_to_end(&mut bytes).await?;
-        }
-        Ok(bytes)
-    }
-    let (out, err) = (child.stdout.take(), child.stderr.take());
-    let ended = tokio::time::timeout(bounds.timeout, async {
-        // Each pipe is closed one byte past its limit. A program that writes more gets SIGPIPE, or is killed.
-        let (out, err) = tokio::join!(read_limited(out, bounds.most_bytes), read_limited(err, 4_096));
+
+    let read_out = read_limited(child.stdout.take(), bounds.most_bytes);
+    let read_err = read_limited(child.stderr.take(), MAX_STDERR_BYTES);
+    let run_to_end = async {
+        let (out, err) = tokio::join!(read_out, read_err);
         let (out, err) = (out?, err?);
         if out.len() > bounds.most_bytes {
             return Err(BoundedError::TooLong(bounds.most_bytes));
         }
         Ok((child.wait().await?, out, err))
-    })
-    .await;
+    };
+    let ended = tokio::time::timeout(bounds.timeout, run_to_end).await;
     let (status, out, err) = ended.map_err(|_| BoundedError::Timeout(bounds.timeout))??;
+
     // Do not kill the group any more: the process is reaped, so another one may soon have its ID.
     group.0 = None;
     if !status.success() {
@@ -212,6 +208,15 @@ pub async fn run_bounded(
         return Err(BoundedError::Status(format!("{status}{suffix}")));
     }
     String::from_utf8(out).map_err(|_| BoundedError::NotText)
+}
+
+/// Reads up to one byte past the limit, and closes the pipe. A program that writes more gets SIGPIPE, or is killed.
+async fn read_limited(pipe: Option<impl AsyncRead + Unpin>, limit: usize) -> std::io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if let Some(pipe) = pipe {
+        pipe.take(limit as u64 + 1).read_to_end(&mut bytes).await?;
+    }
+    Ok(bytes)
 }
 
 #[cfg(test)]

@@ -104,44 +104,56 @@ impl Ledger {
         fs::create_directory(state, 0o700)?;
         let lock = take_lock(state)?;
         let path = state.join("ledger.json");
-        let mut cloned_from = None;
-        if let Some(text) = fs::read_text(&path)? {
-            let content = verify_inner_text(&path, &text)?;
-            let version = read_version(&path, &content)?;
-            if version > VERSION {
-                let cause = format!("it has format {version}, and this program reads format {VERSION}");
-                return Err(LedgerError::Damaged { path, cause, newer: true });
-            }
-            let inner = parse(&path, &content)?;
-            if let Some(part) = inner.fingerprint.find_difference(this_machine) {
-                let aside = format!("ledger-of-another-machine-{}.json", inner.record.generation);
-                fs::rename(&path, &state.join(aside))?;
-                cloned_from = Some(part);
-            } else {
-                let bytes =
-                    STANDARD.decode(&inner.key).map_err(|_| damaged(&path, "its key is not base64"))?;
-                let key = NodeKey::from_pkcs8(&bytes).map_err(|error| damaged(&path, error))?;
-                let unknown = find_unknown_fields(&content, &inner);
-                return Ok(Self {
-                    path,
-                    key,
-                    fingerprint: complete_fingerprint(inner.fingerprint, this_machine),
-                    unknown,
-                    record: inner.record,
-                    cloned_from: None,
-                    has_new_passwords: false,
-                    in_doubt: false,
-                    _lock: lock,
-                });
-            }
+        let Some(text) = fs::read_text(&path)? else {
+            return Self::create(path, cluster, this_machine, lock);
+        };
+
+        let content = verify_inner_text(&path, &text)?;
+        let version = read_version(&path, &content)?;
+        if version > VERSION {
+            let cause = format!("it has format {version}, and this program reads format {VERSION}");
+            return Err(LedgerError::Damaged { path, cause, newer: true });
         }
+        let inner = parse(&path, &content)?;
+
+        if let Some(part) = inner.fingerprint.find_difference(this_machine) {
+            let aside = format!("ledger-of-another-machine-{}.json", inner.record.generation);
+            fs::rename(&path, &state.join(aside))?;
+            let mut ledger = Self::create(path, cluster, this_machine, lock)?;
+            ledger.cloned_from = Some(part);
+            return Ok(ledger);
+        }
+
+        let bytes = STANDARD.decode(&inner.key).map_err(|_| damaged(&path, "its key is not base64"))?;
+        let key = NodeKey::from_pkcs8(&bytes).map_err(|error| damaged(&path, error))?;
+        let unknown = find_unknown_fields(&content, &inner);
+        Ok(Self {
+            path,
+            key,
+            fingerprint: complete_fingerprint(inner.fingerprint, this_machine),
+            unknown,
+            record: inner.record,
+            cloned_from: None,
+            has_new_passwords: false,
+            in_doubt: false,
+            _lock: lock,
+        })
+    }
+
+    /// Writes a ledger with a new identity.
+    fn create(
+        path: PathBuf,
+        cluster: &str,
+        this_machine: &Fingerprint,
+        lock: fs::FileLock,
+    ) -> Result<Self, LedgerError> {
         let ledger = Self {
             path,
             key: NodeKey::generate(&ring::rand::SystemRandom::new())?,
             fingerprint: this_machine.clone(),
             record: Record::new(cluster),
             unknown: Unknown::default(),
-            cloned_from,
+            cloned_from: None,
             has_new_passwords: false,
             in_doubt: false,
             _lock: lock,

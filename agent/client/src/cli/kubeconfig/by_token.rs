@@ -34,8 +34,8 @@ pub(super) fn parse_server(text: &str) -> anyhow::Result<String> {
     Ok(origin)
 }
 
-/// Retries `fetch`, and prints what it waits for. Returns `None` on timeout. `expired_on` is set if the token can
-/// no longer create a cluster, and is the last day on which it could.
+/// Retries `fetch`, and prints what it waits for. Returns `None` on timeout. `expired_on` is the last day on which the
+/// token could create a cluster, if that day has passed.
 pub(super) async fn wait_for_authority(
     server: &str,
     timeout: Duration,

@@ -16,6 +16,7 @@ use anyhow::{Context, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
+use muster_core::config::Settings;
 use muster_core::identity::access::AccessKey;
 use muster_core::status::headline::find_store_failure;
 use muster_core::types::{server_url, url_host};
@@ -121,11 +122,8 @@ fn sign_by_token(
     let Some(authority) = runtime()?.block_on(waiting)? else { return Ok(WAITING) };
 
     if let Some(wanted) = &ctx.flags.cluster {
-        ensure!(
-            *wanted == authority.cluster,
-            "{server} belongs to the cluster {}, not {wanted}",
-            authority.cluster
-        );
+        let found = &authority.cluster;
+        ensure!(found == wanted, "{server} belongs to the cluster {found}, not {wanted}");
     }
     print_kubeconfig(args, &server, &authority)
 }
@@ -138,31 +136,9 @@ fn sign_on_server(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8>
         }
         settings => settings?,
     };
-    let tls = settings.k3s.data_dir.join("server/tls");
     let own_url = ctx.status().ok().and_then(|status| status.node.address).map(server_url);
-    let api_certificate = fs::known_text(&tls.join("dynamic-cert.json"))
-        .assume_absent("the certificate only helps to choose an address")
-        .and_then(|text| serving_certificate(&text));
-    let is_in_certificate = |url: &str| api_certificate.as_deref().is_none_or(|der| covers_host(der, url));
-    let configured = &settings.api_addresses;
-    let server = args.server.as_ref().or_else(|| choose_url(configured, own_url.as_ref(), is_in_certificate));
-    let server =
-        server.context("this server's address is not known yet; name one: --server https://ADDRESS:6443")?;
-    let is_default_server = args.server.is_none();
-    if !is_in_certificate(server) {
-        let advice = if configured.contains(server) { UPDATED_AT_RESTART } else { "Add it to api.addresses" };
-        eprintln!(
-            "muster: the API's certificate does not name {server}, so kubectl will refuse it. {advice}"
-        );
-    } else if is_default_server && let Some(first) = configured.first().filter(|first| *first != server) {
-        eprintln!(
-            "muster: the API's certificate does not name {first} yet, so this file uses {server}. {UPDATED_AT_RESTART}"
-        );
-    } else if is_default_server && configured.is_empty() && url_host(server).parse().is_ok_and(is_private) {
-        eprintln!(
-            "muster: this file uses {server}, a private address. From other networks, set api.addresses first"
-        );
-    }
+    let server = choose_server_and_warn(args, &settings, own_url.as_ref())?;
+
     let mut authority = Authority::read(&settings.cluster, &settings.k3s.data_dir)
         .map_err(|error| anyhow::anyhow!("{error:#}. {WHERE_IT_WORKS}"))?;
     authority.store_failure =
@@ -179,7 +155,41 @@ fn sign_on_server(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8>
         };
         authority.admins = Some(Admins { group, is_bound: !is_missing });
     }
-    print_kubeconfig(args, server, &authority)
+    print_kubeconfig(args, &server, &authority)
+}
+
+/// Returns the API's URL for the kubeconfig, and prints a warning if kubectl may be unable to use it.
+fn choose_server_and_warn(
+    args: &KubeconfigArgs,
+    settings: &Settings,
+    own_url: Option<&String>,
+) -> anyhow::Result<String> {
+    let api_certificate = fs::known_text(&settings.k3s.data_dir.join("server/tls/dynamic-cert.json"))
+        .assume_absent("the certificate only helps to choose an address")
+        .and_then(|text| serving_certificate(&text));
+    let is_in_certificate = |url: &str| api_certificate.as_deref().is_none_or(|der| covers_host(der, url));
+    let configured = &settings.api_addresses;
+    let server = args.server.as_ref().or_else(|| choose_url(configured, own_url, is_in_certificate));
+    let server =
+        server.context("this server's address is not known yet; name one: --server https://ADDRESS:6443")?;
+
+    if !is_in_certificate(server) {
+        let advice = if configured.contains(server) { UPDATED_AT_RESTART } else { "Add it to api.addresses" };
+        eprintln!(
+            "muster: the API's certificate does not name {server}, so kubectl will refuse it. {advice}"
+        );
+    } else if args.server.is_none() {
+        match configured.first() {
+            Some(first) if first != server => eprintln!(
+                "muster: the API's certificate does not name {first} yet, so this file uses {server}. {UPDATED_AT_RESTART}"
+            ),
+            None if url_host(server).parse().is_ok_and(is_private) => eprintln!(
+                "muster: this file uses {server}, a private address. From other networks, set api.addresses first"
+            ),
+            _ => {}
+        }
+    }
+    Ok(server.clone())
 }
 
 fn print_kubeconfig(args: &KubeconfigArgs, server: &str, authority: &Authority) -> anyhow::Result<u8> {
@@ -194,6 +204,7 @@ fn print_kubeconfig(args: &KubeconfigArgs, server: &str, authority: &Authority) 
     let client = authority.sign(user, group, clock::wall_seconds(), i64::from(args.days))?;
     output::hide_from_other_users();
     print!("{}", render(&authority.cluster, user, server, &authority.server_ca, &client));
+
     eprintln!("This kubeconfig expires on {}. For a new one, run the same command again.", client.expires);
     if group == Some(MASTERS) {
         eprintln!("It is in the group {MASTERS}, so no rotation of the token takes its rights away.");
@@ -258,16 +269,18 @@ impl Authority {
                 "{name:?} cannot be the name of a user or group"
             );
         }
+
         let ca_pem = parse_pem(&self.client_ca).context("the client CA's certificate cannot be read")?;
-        let (_, parsed) = x509_parser::parse_x509_certificate(&ca_pem.contents)
+        let (_, ca) = x509_parser::parse_x509_certificate(&ca_pem.contents)
             .map_err(|error| anyhow::anyhow!("the client CA's certificate cannot be read: {error}"))?;
-        let key = parse_pem(&self.client_ca_key).context("the client CA's key cannot be read")?;
-        let key = KeyPair::try_from(wrap_in_pkcs8(&key, parsed.public_key().raw)?)
+        let ca_key = parse_pem(&self.client_ca_key).context("the client CA's key cannot be read")?;
+        let ca_key = KeyPair::try_from(wrap_in_pkcs8(&ca_key, ca.public_key().raw)?)
             .map_err(|_| anyhow::anyhow!("the client CA's key is of a kind that cannot sign here"))?;
-        let issuer = Issuer::from_ca_cert_der(&ca_pem.contents.as_slice().into(), key)
+        let issuer = Issuer::from_ca_cert_der(&ca_pem.contents.as_slice().into(), ca_key)
             .context("the client CA's certificate cannot be used")?;
+
         // A certificate must not outlive its issuer.
-        let expires_unix = (now + days * DAY).min(parsed.validity().not_after.timestamp());
+        let expires_unix = (now + days * DAY).min(ca.validity().not_after.timestamp());
         ensure!(expires_unix > now, "the client CA has expired; renew it with k3s certificate rotate-ca");
         let mut params = CertificateParams::default();
         let epoch = rcgen::date_time_ymd(1970, 1, 1);
@@ -281,6 +294,7 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
+
         let key = KeyPair::generate().context("no key can be made")?;
         let signed = params.signed_by(&key, &issuer).context("the certificate cannot be signed")?;
         // Append the CA, because after `k3s certificate rotate-ca` the servers may know only the root above it.
@@ -319,7 +333,8 @@ fn wrap_in_pkcs8(key: &Pem, public: &[u8]) -> anyhow::Result<Vec<u8>> {
 
     Ok(yasna::construct_der(|writer| {
         writer.write_sequence(|fields| {
-            fields.next().write_u8(0);
+            let version = 0;
+            fields.next().write_u8(version);
             fields.next().write_der(&algorithm);
             fields.next().write_bytes(&key.contents);
         });

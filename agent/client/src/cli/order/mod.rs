@@ -101,10 +101,10 @@ pub fn follow_order(
     let id = read_receipt(&ctx.status().unwrap_or_else(|_| empty_status())).id;
 
     let answer = if follow.wait.is_wanted() {
-        Watcher::new(follow, id, Display::new())
-            .watch(&mut || Ok(read_receipt(&read_current_status(ctx)?)))?
+        let mut poll = || read_current_status(ctx).map(|status| read_receipt(&status));
+        Watcher::new(follow, id, Display::new()).watch(&mut poll)?
     } else {
-        Answer { code: DONE, receipt: describe_unanswered(id) }
+        Answer { code: DONE, receipt: unanswered_receipt(id) }
     };
 
     if let (FAILED | PARKED, Some(blocker)) = (answer.code, answer.receipt.state.blocker()) {
@@ -122,7 +122,7 @@ fn read_current_status(ctx: &Invocation) -> anyhow::Result<Status> {
     Ok(status)
 }
 
-fn describe_unanswered(id: OrderId) -> Receipt {
+fn unanswered_receipt(id: OrderId) -> Receipt {
     Receipt::new(id, State::Waiting(Blocker::new(Cause::Undelivered, "Muster has not answered yet")))
 }
 
@@ -140,7 +140,7 @@ impl Watcher {
     pub fn new(follow: Follow, id: OrderId, display: Display) -> Self {
         Self {
             follow,
-            receipt: describe_unanswered(id),
+            receipt: unanswered_receipt(id),
             display,
             timer: ExitTimer::default(),
             began: clock::now(),
@@ -181,11 +181,11 @@ impl Watcher {
         let follow = self.follow;
         let now = clock::now();
         let elapsed = now - self.began;
-        let code = match reading {
+        let mut code = match reading {
             Ok(reading) => {
                 self.receipt = reading;
                 self.last_heard = now;
-                self.timer.choose_code(follow, &self.receipt.state, now)
+                self.timer.update(follow, &self.receipt.state, now)
             }
             Err(cause) if !follow.is_unattended && now > self.last_heard + SILENCE_LIMIT => {
                 return Err(cause.context("Muster has reported nothing for a minute"));
@@ -193,7 +193,9 @@ impl Watcher {
             Err(_) => None,
         };
         let has_timed_out = follow.timeout.is_some_and(|timeout| elapsed >= timeout);
-        let code = code.or(has_timed_out.then_some(WAITING));
+        if code.is_none() && has_timed_out {
+            code = Some(WAITING);
+        }
 
         let is_worth_showing =
             |blocker: &&Blocker| blocker.cause != Cause::Undelivered || elapsed >= DELIVERY_PERIOD;
@@ -216,8 +218,9 @@ struct ExitTimer {
 }
 
 impl ExitTimer {
-    /// The exit code, once the state has called for it long enough. A refusal ends the command at once.
-    fn choose_code(&mut self, follow: Follow, state: &State, now: Instant) -> Option<u8> {
+    /// Restarts the timer if `state` calls for another exit code than before. Returns the code once it has lasted long
+    /// enough. A refusal ends the command at once.
+    fn update(&mut self, follow: Follow, state: &State, now: Instant) -> Option<u8> {
         let code = match state {
             State::Refused(_) => return Some(FAILED),
             State::Done => Some(DONE),

@@ -7,7 +7,7 @@ fn needs_person(cause: Cause) -> State {
 /// The second and the code with which a command exits, given the state in each second.
 fn find_exit(follow: Follow, state_at: impl Fn(u64) -> State) -> Option<(u64, u8)> {
     let mut timer = ExitTimer::default();
-    (0..600).find_map(|at| Some((at, timer.choose_code(follow, &state_at(at), Instant::from_secs(at))?)))
+    (0..600).find_map(|at| Some((at, timer.update(follow, &state_at(at), Instant::from_secs(at))?)))
 }
 
 #[test]

@@ -59,6 +59,7 @@ impl Kubeconfig {
 
         let server = cluster["server"].as_str().unwrap_or_default();
         ensure!(server.starts_with("https://"), "its server does not begin with https://");
+        let server_name = cluster["tls-server-name"].as_str().filter(|name| !name.is_empty());
         let server_ca = read_pem(cluster, "certificate-authority", directory)?;
         let certificate = read_pem(user, "client-certificate", directory)
             .context("Muster logs in with a client certificate")?;
@@ -66,10 +67,7 @@ impl Kubeconfig {
 
         Ok(Self {
             server: server.trim_end_matches('/').to_owned(),
-            server_name: cluster["tls-server-name"]
-                .as_str()
-                .filter(|name| !name.is_empty())
-                .map(str::to_owned),
+            server_name: server_name.map(str::to_owned),
             error_prefix: String::new(),
             server_ca,
             certificate: ClientCertificate::new(&certificate, &key),

@@ -46,27 +46,25 @@ impl Target {
 }
 
 /// Adds `--kubeconfig` and `--context` if the command works with them.
-pub fn add_flags(command: clap::Command) -> clap::Command {
+pub fn add_flags(mut command: clap::Command) -> clap::Command {
     if !KUBECONFIG_COMMANDS.contains(&command.get_name()) {
         return command;
     }
 
-    let flag = clap::Arg::new(FILE_FLAG)
+    let mut kubeconfig = clap::Arg::new(FILE_FLAG)
         .long(FILE_FLAG)
         .value_name("FILE")
         .value_parser(clap::value_parser!(PathBuf));
     // With `--kubeconfig` or `--server`, `health` needs `--all` and refuses the local-only flags. Those flags are
     // looked up first, because the client-only binary does not define them.
-    let (command, flag) = if command.get_name() == "health" {
-        let local_only_flags = ["ready", "wait"]
-            .into_iter()
-            .filter(|id| command.get_arguments().any(|arg| arg.get_id().as_str() == *id));
-        let local_only_flags = Vec::from_iter(local_only_flags);
-        let needs_all = |arg: clap::Arg| arg.requires("all").conflicts_with_all(local_only_flags.clone());
-        (command.mut_arg("server", needs_all), needs_all(flag))
-    } else {
-        (command, flag)
-    };
+    if command.get_name() == "health" {
+        let is_defined = |id: &&str| command.get_arguments().any(|arg| arg.get_id().as_str() == *id);
+        let local_only_flags: Vec<&str> = ["ready", "wait"].into_iter().filter(is_defined).collect();
+        let require_all = |arg: clap::Arg| arg.requires("all").conflicts_with_all(local_only_flags.clone());
+        command = command.mut_arg("server", require_all);
+        kubeconfig = require_all(kubeconfig);
+    }
+
     let context = clap::Arg::new(CONTEXT_FLAG).long(CONTEXT_FLAG).value_name("NAME");
     // `--context` needs `--kubeconfig`, except where `choose_target` takes the file from `KUBECONFIG`.
     let has_kubeconfig_variable = Env::of_process().kubeconfig.is_some();
@@ -78,7 +76,7 @@ pub fn add_flags(command: clap::Command) -> clap::Command {
     };
 
     command
-        .arg(flag.help("Use the cluster of this kubeconfig, from any machine and without root"))
+        .arg(kubeconfig.help("Use the cluster of this kubeconfig, from any machine and without root"))
         .arg(context.help("Use this context of the kubeconfig, and not its current one"))
 }
 
@@ -95,7 +93,10 @@ fn choose_target(
     env: &Env,
     is_workstation: impl FnOnce() -> bool,
 ) -> Option<Target> {
-    let (command, arguments) = matches.subcommand().filter(|(name, _)| KUBECONFIG_COMMANDS.contains(name))?;
+    let (command, arguments) = matches.subcommand()?;
+    if !KUBECONFIG_COMMANDS.contains(&command) {
+        return None;
+    }
     let context: Option<String> = arguments.get_one(CONTEXT_FLAG).cloned();
     if let Some(file) = arguments.get_one(FILE_FLAG).cloned() {
         return Some(Target { file, context });
@@ -112,7 +113,7 @@ fn choose_target(
     if !only_reads_cluster || (context.is_none() && means_this_computer) {
         return None;
     }
-    Some(Target { file: env.kubeconfig.clone()?, context })
+    env.kubeconfig.clone().map(|file| Target { file, context })
 }
 
 /// A cluster that is reached through a kubeconfig.

@@ -111,13 +111,12 @@ pub fn cancel(
     machine: Option<&StatusPeer>,
 ) -> anyhow::Result<u8> {
     let removals = cluster.runtime.block_on(cluster.api.read_removals())?.removals;
-    let mut revoked_ids =
-        removals.list_removed().into_iter().filter(|id| removals.0[*id].name == name).collect::<Vec<_>>();
     // Names are reused, so match the ID too: an earlier machine of this name must stay revoked.
-    if let Some(machine) = machine {
-        revoked_ids.retain(|id| id.as_str() == machine.id);
-    }
-    let Some(&id) = revoked_ids.first() else { bail!("{name} is not revoked. Nothing was changed") };
+    let is_this_machine =
+        |id: &NodeId| removals.0[id].name == name && machine.is_none_or(|machine| id.as_str() == machine.id);
+    let Some(id) = removals.list_removed().into_iter().find(|id| is_this_machine(id)) else {
+        bail!("{name} is not revoked. Nothing was changed")
+    };
 
     let is_removed = false;
     update_removals(cluster, |removals| removals.set(id.clone(), name, is_removed, clock::wall_seconds()))?;
@@ -146,6 +145,7 @@ fn update_removals(cluster: &Cluster<'_>, change: impl Fn(&mut Removals)) -> any
     bail!("the ConfigMap kube-system/muster-removed keeps changing. Run this command again")
 }
 
+/// Polls the status until it meets `condition`. Returns `false` on timeout.
 fn wait_for_status(ctx: &Invocation, cluster: &Cluster<'_>, condition: impl Fn(&Status) -> bool) -> bool {
     let deadline = clock::now() + CONFIRMATION_TIMEOUT;
     while !ctx.status().is_ok_and(|status| condition(&status)) {

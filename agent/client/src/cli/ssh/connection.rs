@@ -7,7 +7,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use anyhow::{Context, bail};
 use muster_core::types::version::explain_too_old;
 
-use super::protocol::await_greeting;
+use super::protocol::{Greeting, await_greeting};
 
 /// The remote command: runs `muster relay`, with sudo if that needs no password. `sh -c` makes it independent of
 /// the login shell. It gets no terminal, so a lost connection sends no signal and a change runs to its end.
@@ -57,13 +57,12 @@ impl Connection {
 
         let (input, output) = ssh.0.stdin.take().zip(ssh.0.stdout.take()).context("ssh has no streams")?;
         let mut output = BufReader::new(output);
-        let last_line = match await_greeting(&mut output)? {
-            Ok(()) => return Ok(Self { ssh, input, output }),
-            Err(last_line) => last_line,
+        let Greeting::Missing { last_line } = await_greeting(&mut output)? else {
+            return Ok(Self { ssh, input, output });
         };
-        let last_line_note =
-            if last_line.is_empty() { last_line } else { format!(". The machine says: {last_line}") };
 
+        let last_line_note =
+            if last_line.is_empty() { String::new() } else { format!(". The machine says: {last_line}") };
         let machine = hop.map_or_else(|| destination.to_owned(), |hop| hop.address.to_string());
         match ssh.wait()? {
             SSH_FAILED => bail!("ssh cannot log in to {machine}. Nothing was changed"),
@@ -87,9 +86,10 @@ fn list_options(destination: &str, hop: Option<Hop>) -> Vec<String> {
     if let Some(Hop { address, port }) = hop {
         // ssh still applies the destination's configuration, whose `HostKeyAlias` would select the wrong host key. So
         // look the key up under the server's own address.
-        let alias = port
-            .filter(|port| *port != 22)
-            .map_or_else(|| address.to_string(), |port| format!("[{address}]:{port}"));
+        let alias = match port {
+            None | Some(22) => address.to_string(),
+            Some(port) => format!("[{address}]:{port}"),
+        };
         // Turn multiplexing off, because a shared connection would lead to the destination itself.
         options.extend([
             format!("HostKeyAlias={alias}"),

@@ -16,11 +16,12 @@ use crate::cli::saved_backup;
 /// The size limit of an input file, well above any binary or settings file.
 const MAX_INPUT_BYTES: u64 = 1 << 30;
 
-/// Sends a file named on the command line. A description (a cluster's settings) brings its listed files, as `nearby`.
+/// Sends a file named on the command line. A description (a cluster's settings) is sent with the files that it lists.
 pub(super) fn send_input(stream: &mut impl Write, input: &Path, is_description: bool) -> anyhow::Result<()> {
     let mut nearby = BTreeMap::new();
     if is_description {
-        nearby.extend(Description::read(input)?.files.into_iter().map(|file| (file.source, file.text)));
+        let description = Description::read(input)?;
+        nearby.extend(description.files.into_iter().map(|file| (file.source, file.text)));
     }
 
     let mut content = Vec::new();

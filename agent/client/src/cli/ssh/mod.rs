@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, bail, ensure};
 use muster_config::Env;
 
 use self::connection::{Connection, Hop, SSH_FAILED};
@@ -34,7 +34,8 @@ pub fn run_if_asked(default_destination: Option<&str>) -> Option<ExitCode> {
     }
 
     let (destination, arguments) = match take_destination(words) {
-        Ok(found) => found?,
+        Ok(Some(found)) => found,
+        Ok(None) => return None,
         Err(error) => {
             eprintln!("muster: {error}");
             return Some(ExitCode::from(USAGE));
@@ -74,12 +75,11 @@ fn needs_machine(arguments: &[OsString]) -> bool {
 
     // Find the subcommand. Every flag that may precede it takes a value, which is skipped.
     let takes_value = |word: &str| word == "-o" || (word.starts_with("--") && !word.contains('='));
-    let is_value = |at: usize| at > 0 && takes_value(&words[at - 1]);
-    let mut command =
-        (0..words.len()).filter(|at| !is_value(*at) && !words[*at].starts_with('-')).map(|at| &*words[at]);
-    match command.next() {
+    let is_flag_or_value = |at: usize| words[at].starts_with('-') || (at > 0 && takes_value(&words[at - 1]));
+    let mut subcommands = (0..words.len()).filter(|at| !is_flag_or_value(*at)).map(|at| &*words[at]);
+    match subcommands.next() {
         None | Some("user-data" | "image" | "completion" | "version" | "help") => false,
-        Some("token") => command.next() != Some("new"),
+        Some("token") => subcommands.next() != Some("new"),
         Some(_) => true,
     }
 }
@@ -96,8 +96,10 @@ fn take_destination(words: Vec<OsString>) -> anyhow::Result<Option<(String, Vec<
 
     let texts: Result<Vec<String>, _> = words.into_iter().map(OsString::into_string).collect();
     let mut arguments = texts.ok().context("with --ssh, every argument must be UTF-8")?;
-    let destination = match arguments.remove(at).split_once('=') {
+    let flag = arguments.remove(at);
+    let destination = match flag.split_once('=') {
         Some((_, value)) => value.to_owned(),
+        // The value is the next word, which has moved into the flag's place.
         None if at < arguments.len() => arguments.remove(at),
         None => String::new(),
     };
@@ -136,9 +138,9 @@ fn run(mut connection: Connection, request: Request) -> anyhow::Result<u8> {
             }
             Reply::StartForResult { to } if is_wanted_result(&request.arguments, &to) => {
                 let saves_backup = request.arguments.windows(2).any(|pair| pair == ["backup", "save"]);
-                let receive = if saves_backup { files::receive_backup } else { files::receive_result };
-                let text = receive(&mut connection.output, Path::new(&to));
-                print!("{}", text.context("nothing was saved")?);
+                let save = if saves_backup { files::receive_backup } else { files::receive_result };
+                let text = save(&mut connection.output, Path::new(&to)).context("nothing was saved")?;
+                print!("{text}");
                 let is_read_only = true;
                 return convert_code(connection.ssh.wait()?, &request, is_read_only);
             }
@@ -164,11 +166,10 @@ fn pass_on(request: Request, servers: &[IpAddr], port: Option<u16>) -> anyhow::R
 
 /// Whether the user named this file on the command line. A machine may ask for no other file.
 fn is_wanted_input(arguments: &[String], typed: &str) -> bool {
-    arguments.iter().any(|word| {
-        ["", "--from=", "--settings=", "--token-file="]
-            .iter()
-            .any(|flag| word.strip_prefix(flag) == Some(typed))
-    })
+    let is_value_of_flag = |word: &str| {
+        ["--from=", "--settings=", "--token-file="].iter().any(|flag| word.strip_prefix(flag) == Some(typed))
+    };
+    arguments.iter().any(|word| word == typed || is_value_of_flag(word))
 }
 
 /// Whether the machine may write to `to`: the user's `--to`, or a support archive in the current directory.
@@ -190,19 +191,17 @@ fn follow(connection: Connection, request: &Request, is_read_only: bool) -> anyh
         drop(input);
     }
 
-    if let Err(error) = copy_promptly(&mut output, &mut io::stdout()) {
-        if is_read_only && error.kind() == io::ErrorKind::BrokenPipe {
-            return Ok(FAILED);
-        }
-        // Let a change run to its end, although its output is lost.
-        if !is_read_only {
+    match copy_promptly(&mut output, &mut io::stdout()) {
+        Ok(()) => convert_code(ssh.wait()?, request, is_read_only),
+        Err(error) if is_read_only && error.kind() == io::ErrorKind::BrokenPipe => Ok(FAILED),
+        Err(error) if is_read_only => bail!("cannot write the output: {error}"),
+        Err(error) => {
+            // Let a change run to its end, although its output is lost.
             io::copy(&mut output, &mut io::sink())?;
             ssh.wait()?;
+            bail!("cannot write the output: {error}. The command has run to its end")
         }
-        let done = if is_read_only { "" } else { ". The command has run to its end" };
-        bail!("cannot write the output: {error}{done}");
     }
-    convert_code(ssh.wait()?, request, is_read_only)
 }
 
 /// Copies a stream and flushes every chunk, because a prompt does not end in a newline.
@@ -223,16 +222,13 @@ fn copy_promptly(from: &mut impl BufRead, to: &mut impl Write) -> io::Result<()>
 /// Turns ssh's exit code into the command's, or into an error if the connection was lost.
 fn convert_code(code: i32, request: &Request, is_read_only: bool) -> anyhow::Result<u8> {
     let destination = &request.destination;
-    let lost = || match is_read_only {
-        true => anyhow!("the connection to {destination} was lost"),
-        false => anyhow!(
+    match u8::try_from(code) {
+        Ok(command_code) if code != SSH_FAILED => Ok(command_code),
+        _ if is_read_only => bail!("the connection to {destination} was lost"),
+        _ => bail!(
             "the connection to {destination} was lost. A change that has begun continues there. To see it: muster status --ssh {destination}"
         ),
-    };
-    if code == SSH_FAILED {
-        return Err(lost());
     }
-    u8::try_from(code).map_err(|_| lost())
 }
 
 #[cfg(test)]

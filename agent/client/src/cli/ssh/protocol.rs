@@ -96,17 +96,24 @@ pub fn receive<T: DeserializeOwned>(stream: &mut impl BufRead) -> anyhow::Result
         .context("the other side is not understood. Use the same Muster version on both")
 }
 
-/// Skips what the login shell prints before the greeting. If the stream ends first, the inner `Err` has its last
-/// line.
-pub(super) fn await_greeting(stream: &mut impl BufRead) -> anyhow::Result<Result<(), String>> {
+pub(super) enum Greeting {
+    Received,
+    /// The stream ended first. `last_line` is the last line with text, which may give the cause.
+    Missing {
+        last_line: String,
+    },
+}
+
+/// Skips what the login shell prints before the greeting.
+pub(super) fn await_greeting(stream: &mut impl BufRead) -> anyhow::Result<Greeting> {
     let mut last_line = String::new();
     loop {
         let line = read_line(stream)?;
         if line.is_empty() {
-            return Ok(Err(last_line));
+            return Ok(Greeting::Missing { last_line });
         }
         if line.trim_ascii_end().ends_with(GREETING.as_bytes()) {
-            return Ok(Ok(()));
+            return Ok(Greeting::Received);
         }
         if !line.trim_ascii().is_empty() {
             last_line = muster_core::types::brief(&String::from_utf8_lossy(&line));

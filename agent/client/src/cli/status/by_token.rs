@@ -53,13 +53,13 @@ pub struct QueriedMachine {
 impl QueriedMachine {
     pub fn read_status(&self) -> anyhow::Result<Status> {
         let fetched = runtime()?.block_on(async {
-            let mut delays = RETRY_DELAYS.into_iter();
-            loop {
-                match (fetch_status(&self.address, &self.token, TIMEOUT).await, delays.next()) {
-                    (Err(StatusError::Refused), Some(delay)) => tokio::time::sleep(delay).await,
-                    (fetched, _) => return fetched,
+            for delay in RETRY_DELAYS {
+                match fetch_status(&self.address, &self.token, TIMEOUT).await {
+                    Err(StatusError::Refused) => tokio::time::sleep(delay).await,
+                    fetched => return fetched,
                 }
             }
+            fetch_status(&self.address, &self.token, TIMEOUT).await
         });
         fetched.map_err(|error| anyhow!("{}: {error}. {}", self.address, advise(&error)))
     }
@@ -116,12 +116,13 @@ impl ReasonPrinter {
 
         while let Some(answer) = requests.join_next().await {
             if let Ok(Ok(status)) = answer {
-                self.list_new_reasons(&status).iter().for_each(|line| eprintln!("{line}"));
+                self.take_new_reasons(&status).iter().for_each(|line| eprintln!("{line}"));
             }
         }
     }
 
-    fn list_new_reasons(&mut self, status: &Status) -> Vec<String> {
+    /// Returns the lines for the reasons that were not printed yet, and records them as printed.
+    fn take_new_reasons(&mut self, status: &Status) -> Vec<String> {
         let machine = format!("{} {:?}", status.node.name, status.node.address);
         let mut reasons = open_reasons(status);
         reasons.retain(|why| self.printed.insert((machine.clone(), why.rule.to_string())));
@@ -143,10 +144,10 @@ mod tests {
         let mut status =
             parked_status("lab", "node1", vec![Why::new(Rule::DuplicateName, "taken", "rename it")], 0);
 
-        assert_eq!(printer.list_new_reasons(&status), ["node1: duplicate-name: taken", "  next: rename it"]);
-        assert!(printer.list_new_reasons(&status).is_empty());
+        assert_eq!(printer.take_new_reasons(&status), ["node1: duplicate-name: taken", "  next: rename it"]);
+        assert!(printer.take_new_reasons(&status).is_empty());
 
         status.node.address = Some([10, 0, 0, 2].into());
-        assert_eq!(printer.list_new_reasons(&status).len(), 2);
+        assert_eq!(printer.take_new_reasons(&status).len(), 2);
     }
 }

@@ -1,6 +1,6 @@
 //! `muster health --all`: lists every problem of the cluster, with its duration and its fix.
 //!
-//! It reads the agent's last status and probes each server's readiness, so it works while the API is down.
+//! It reads Muster's last status and probes each server's readiness, so it works while the API is down.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -23,11 +23,12 @@ use crate::cli::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime,
 /// Marks a `/ready` request as a status probe, so that the server does not take it for a load balancer's check.
 pub const LOOKS_ONLY: &str = "by=health";
 const SERVER_TIMEOUT: Duration = Duration::from_millis(1_500);
+const MAX_ANSWER_BYTES: usize = 1_024;
 
 /// The health of the cluster, as seen from this machine.
 pub struct ClusterHealth {
     pub status: Status,
-    /// Whether the agent has written no status for a long time.
+    /// Whether Muster has written no status for a long time.
     pub is_stale: bool,
     pub found: Vec<Finding>,
     /// Live servers that do not confirm that their API accepts requests.
@@ -52,18 +53,13 @@ pub async fn check_cluster(ctx: &Invocation) -> anyhow::Result<ClusterHealth> {
 
 /// The health according to one machine's status alone, because a workstation cannot probe every server.
 fn check_remotely(status: Status) -> ClusterHealth {
-    let found =
-        findings(&status, &FindingContext { now_unix: clock::wall_seconds(), ..FindingContext::default() });
-    ClusterHealth {
-        is_stale: status::is_status_stale(&status),
-        status,
-        found,
-        unconfirmed_servers: Vec::new(),
-    }
+    let context = FindingContext { now_unix: clock::wall_seconds(), ..FindingContext::default() };
+    let found = findings(&status, &context);
+    let is_stale = status::is_status_stale(&status);
+    ClusterHealth { status, is_stale, found, unconfirmed_servers: Vec::new() }
 }
 
 pub fn cluster(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
-    // `machine` is `None` without `--server`.
     let machine = server.open(&ctx.flags)?;
     let ClusterHealth { status, is_stale, found, .. } = match (&machine, &ctx.remote) {
         (None, None) => runtime()?.block_on(check_cluster(ctx))?,
@@ -141,7 +137,7 @@ async fn probe_servers(status: &Status, port: u16) -> BTreeMap<String, bool> {
 
 async fn takes_requests(http: &Http, address: IpAddr, port: u16) -> Option<bool> {
     let url = format!("http://{}/ready?{LOOKS_ONLY}", SocketAddr::new(address, port));
-    let request = HttpRequest::anonymous(&url, SERVER_TIMEOUT, 1_024);
+    let request = HttpRequest::anonymous(&url, SERVER_TIMEOUT, MAX_ANSWER_BYTES);
     match http.get(&request).await.ok()?.status {
         200 => Some(true),
         503 => Some(false),

@@ -18,17 +18,17 @@ const MANUALS: [&str; 2] = ["/usr/share/doc/muster", "/usr/local/share/doc/muste
 
 /// Replaces page names with their local paths, if the manual is installed.
 pub fn with_local_doc_paths(text: &str) -> String {
-    match MANUALS.iter().find(|directory| {
+    let is_installed = |directory: &&str| {
         fs::known_there(&Path::new(directory).join("docs")).assume_absent("the path is only a hint").is_some()
-    }) {
+    };
+    match MANUALS.into_iter().find(is_installed) {
         Some(directory) => text.replace("docs/", &format!("{directory}/docs/")),
         None => text.to_owned(),
     }
 }
 
-/// Lists every rule that needs a person.
 pub fn list_operator_rules(json: bool) -> anyhow::Result<u8> {
-    let mut found = Vec::new();
+    let mut json_rules = Vec::new();
     for section in SECTIONS {
         let rules = section.rules.iter().filter_map(|rule| Some((rule, rule.advice()?))).collect::<Vec<_>>();
         if !json && !rules.is_empty() {
@@ -38,7 +38,7 @@ pub fn list_operator_rules(json: bool) -> anyhow::Result<u8> {
             let happened = plain(rule.texts().first().copied().unwrap_or_default());
             let advice = with_local_doc_paths(&plain_with_link_targets(advice, PAGE));
             if json {
-                found
+                json_rules
                     .push(serde_json::json!({ "rule": rule.name(), "happened": happened, "advice": advice }));
             } else {
                 println!("{}", fit_to_terminal(&format!("{rule}\n  {happened}\n  -> {advice}\n")));
@@ -46,7 +46,7 @@ pub fn list_operator_rules(json: bool) -> anyhow::Result<u8> {
         }
     }
     if json {
-        print_json(&found)?;
+        print_json(&json_rules)?;
     }
     Ok(DONE)
 }
@@ -55,26 +55,25 @@ pub fn explain(rule: &str, json: bool) -> anyhow::Result<u8> {
     // Accept the name as it is copied from the output.
     let name = rule.trim().trim_end_matches(':').to_ascii_lowercase();
     let name = name.as_str();
-    let Some(sections) = sections(name) else {
+    let Some(texts) = labelled_texts(name) else {
         bail!("Muster has no rule \"{name}\". The nearest one is {}", nearest(name));
     };
     if json {
-        let sections: serde_json::Map<_, _> = sections
+        let texts: serde_json::Map<_, _> = texts
             .into_iter()
             .map(|(label, text)| (label.to_lowercase().replace(' ', "_"), text.into()))
             .collect();
-        print_json(&serde_json::json!({ "rule": name, "said": sections }))?;
+        print_json(&serde_json::json!({ "rule": name, "said": texts }))?;
     } else {
         println!("{name}");
-        for (label, text) in sections {
+        for (label, text) in texts {
             print!("{}", fit_to_terminal(&format!("  {label}: {}\n", with_local_doc_paths(&text))));
         }
     }
     Ok(DONE)
 }
 
-/// The texts about a rule, each with its label.
-fn sections(name: &str) -> Option<Vec<(&'static str, String)>> {
+fn labelled_texts(name: &str) -> Option<Vec<(&'static str, String)>> {
     if let Some(rule) = Rule::named(name)
         && let Some(section) = rule.section()
     {
@@ -83,8 +82,9 @@ fn sections(name: &str) -> Option<Vec<(&'static str, String)>> {
         });
         return Some(section.columns.iter().copied().zip(texts).collect());
     }
-    let row = muster_core::profile::row(name.strip_prefix("host.")?)?;
-    Some(vec![(HOST_CHECK_LABEL, plain(row.reason))])
+
+    let host_check = name.strip_prefix("host.").and_then(muster_core::profile::row)?;
+    Some(vec![(HOST_CHECK_LABEL, plain(host_check.reason))])
 }
 
 /// The rule name that is most similar to a misspelt one.
@@ -99,19 +99,19 @@ mod tests {
 
     #[test]
     fn a_rule_is_explained_without_the_page() {
-        let sections = sections("founder-silent").unwrap();
+        let sections = labelled_texts("founder-silent").unwrap();
         let about: Vec<&str> = sections.iter().map(|(about, _)| *about).collect();
         assert_eq!(about, ["what happened", "what Muster does", "what you do"]);
         assert_eq!(sections[1].1, "waits");
         assert!(
-            super::sections("etcd-full").unwrap()[2].1.contains("docs/troubleshooting.md#a-full-database")
+            labelled_texts("etcd-full").unwrap()[2].1.contains("docs/troubleshooting.md#a-full-database")
         );
         assert!(
-            super::sections("host.swap").unwrap()[0].1.contains("swap"),
+            labelled_texts("host.swap").unwrap()[0].1.contains("swap"),
             "a row without a line of its own"
         );
-        assert!(super::sections("host.port.6444").unwrap().len() == 3);
-        assert_eq!(super::sections("host.no-such-row").or_else(|| super::sections("founder-silence")), None);
+        assert!(labelled_texts("host.port.6444").unwrap().len() == 3);
+        assert_eq!(labelled_texts("host.no-such-row").or_else(|| labelled_texts("founder-silence")), None);
         assert_eq!(nearest("founder-silence"), "founder-silent");
     }
 }

@@ -35,8 +35,8 @@ enum StatusRead {
     DiskFull(String),
     /// The machine is ready, but its test that pods can start is pending or has failed.
     PodTestNotPassed { line: String, has_failed: bool, age: i64 },
-    /// The status, with its age in seconds. The age is negative if the clock was set back since.
-    Status { phase: Phase, phase_name: String, name: String, why: String, age: i64 },
+    /// The status, with the line to print if it is fresh. `age` is in seconds, and negative if the clock was set back.
+    Status { phase: Phase, phase_name: String, name: String, line: String, age: i64 },
 }
 
 /// A judgement: the exit code, and one line for a person.
@@ -64,7 +64,6 @@ pub fn health(ctx: &Invocation, query: HealthQuery) -> anyhow::Result<u8> {
     Ok(health.code)
 }
 
-/// Polls until the machine is healthy or the wait is over.
 async fn wait_for_health(path: &Path, query: HealthQuery) -> (StatusRead, Health) {
     let started_at = clock::now();
     let mut parked_since = None;
@@ -78,7 +77,7 @@ async fn wait_for_health(path: &Path, query: HealthQuery) -> (StatusRead, Health
         }
 
         let now = clock::now();
-        parked_since = (health.code == PARKED).then(|| parked_since.unwrap_or(now));
+        parked_since = if health.code == PARKED { parked_since.or(Some(now)) } else { None };
         let parked_for = parked_since.map(|since| now - since);
         if health.code == DONE || !keeps_waiting(query.wait, now - started_at, parked_for) {
             return (reading, health);
@@ -87,7 +86,6 @@ async fn wait_for_health(path: &Path, query: HealthQuery) -> (StatusRead, Health
     }
 }
 
-/// Whether the wait goes on: its time is not over, and the machine has not been parked for too long.
 fn keeps_waiting(wait: Option<Duration>, waited: Duration, parked: Option<Duration>) -> bool {
     wait.is_some_and(|wait| waited < wait) && parked.is_none_or(|parked| parked < PARKING_GRACE)
 }
@@ -110,38 +108,47 @@ fn read_status(path: &Path) -> StatusRead {
                         whether Muster runs";
             return StatusRead::DiskFull(format!("{}: {line}", path.display()));
         }
-        Ok(None) => {
-            return StatusRead::Unavailable(crate::cli::advice::not_running().to_owned());
-        }
+        Ok(None) => return StatusRead::Unavailable(crate::cli::advice::not_running().to_owned()),
         Err(error) => return StatusRead::Unavailable(error.to_string()),
     };
     let Some(summary) = StatusSummary::read(&text) else {
         return StatusRead::Unavailable(format!("{} is not a status", path.display()));
     };
-    let why =
-        if summary.phase == Phase::Serving { find_own_fault(&text, &summary.name) } else { summary.why };
-    let why = why.map(|(rule, detail)| format!(": {rule}: {detail}")).unwrap_or_default();
-    let modified = || fs::known_metadata(path).assume_absent("a status without a time counts as stale");
-    let written = summary.written_unix.or_else(|| Some(modified()?.mtime()));
-    let age = clock::wall_seconds().saturating_sub(written.unwrap_or(0));
-    if summary.phase == Phase::Serving
+
+    let written_unix = summary.written_unix.or_else(|| {
+        let file = fs::known_metadata(path).assume_absent("a status without a time counts as stale");
+        file.map(|file| file.mtime())
+    });
+    let age = clock::wall_seconds().saturating_sub(written_unix.unwrap_or(0));
+    let is_serving = summary.phase == Phase::Serving;
+    if is_serving
         && age.abs() <= STALE_AFTER_SECS
         && let Some(test) = find_pod_test(&text, &summary.name)
     {
         let line = format!("{}: {}: {}: {}", summary.name, summary.phase_name, test.rule, test.detail);
         return StatusRead::PodTestNotPassed { line, has_failed: test.rule == Rule::PodsDoNotStart, age };
     }
-    StatusRead::Status { phase: summary.phase, phase_name: summary.phase_name, name: summary.name, why, age }
+
+    let StatusSummary { phase, phase_name, name, why, .. } = summary;
+    let reason = if is_serving { find_own_fault(&text, &name) } else { why };
+    let line = match reason {
+        Some((rule, detail)) => format!("{name}: {phase_name}: {rule}: {detail}"),
+        None => format!("{name}: {phase_name}"),
+    };
+    StatusRead::Status { phase, phase_name, name, line, age }
 }
 
 /// The rule and detail of a fault that this machine reports about itself although it is ready.
 fn find_own_fault(status: &str, name: &str) -> Option<(String, String)> {
     let status: serde_json::Value = serde_json::from_str(status).ok()?;
-    status["why"].as_array()?.iter().find_map(|why| {
-        let (rule, detail) = why["rule"].as_str().zip(why["detail"].as_str())?;
-        let is_own = rule == Rule::MachineUnwell.name() && why["machine"] == name;
-        (is_own || rule == Rule::K3sSettingsFailed.name()).then(|| (rule.to_owned(), detail.to_owned()))
-    })
+    for why in status["why"].as_array()? {
+        let (Some(rule), Some(detail)) = (why["rule"].as_str(), why["detail"].as_str()) else { continue };
+        let is_unwell = rule == Rule::MachineUnwell.name() && why["machine"] == name;
+        if is_unwell || rule == Rule::K3sSettingsFailed.name() {
+            return Some((rule.to_owned(), detail.to_owned()));
+        }
+    }
+    None
 }
 
 /// This machine's own pod test, while it is pending or fails.
@@ -152,38 +159,31 @@ fn find_pod_test(status: &str, name: &str) -> Option<Why> {
     }
 
     let reasons: Reasons = serde_json::from_str(status).ok()?;
-    let is_own = |why: &Why| why.machine.as_deref() == Some(name);
-    reasons
-        .why
-        .into_iter()
-        .find(|why| why.has_any_rule(&[Rule::PodTest, Rule::PodsDoNotStart]) && is_own(why))
+    let is_pod_test = |why: &Why| why.has_any_rule(&[Rule::PodTest, Rule::PodsDoNotStart]);
+    reasons.why.into_iter().find(|why| is_pod_test(why) && why.machine.as_deref() == Some(name))
 }
 
 /// Turns the status into an exit code. Unless it must be ready, a waiting machine is healthy, because a
 /// replacement would wait too.
 fn judge(reading: &StatusRead, needs_ready: bool) -> Health {
-    let (phase, phase_name, name, why, age) = match reading {
-        StatusRead::Unavailable(line) => return Health { code: FAILED, line: line.clone() },
+    let (code, line) = match reading {
+        StatusRead::Unavailable(line) => (FAILED, line.clone()),
         // It is unknown whether the agent runs, which is no reason to replace the machine.
-        StatusRead::DiskFull(line) => {
-            return Health { code: if needs_ready { WAITING } else { DONE }, line: line.clone() };
-        }
+        StatusRead::DiskFull(line) => (if needs_ready { WAITING } else { DONE }, line.clone()),
         // A pending pod test is healthy: every start of Muster repeats it, which must not affect a load balancer.
         StatusRead::PodTestNotPassed { line, has_failed, .. } => {
-            return Health {
-                code: if needs_ready && *has_failed { WAITING } else { DONE },
-                line: line.clone(),
-            };
+            (if needs_ready && *has_failed { WAITING } else { DONE }, line.clone())
         }
-        StatusRead::Status { phase, phase_name, name, why, age } => (*phase, phase_name, name, why, *age),
+        // A running agent writes every few seconds, so a time far in the future (the clock was set back) is stale, too.
+        StatusRead::Status { name, age, .. } if age.abs() > STALE_AFTER_SECS => {
+            (FAILED, format!("{name}: Muster wrote its last status {age} s ago: it is stopped or hung"))
+        }
+        StatusRead::Status { phase, line, .. } if needs_ready || *phase == Phase::Parked => {
+            (exit_code_of_phase(*phase), line.clone())
+        }
+        StatusRead::Status { line, .. } => (DONE, line.clone()),
     };
-    // A running agent writes every few seconds, so a time far in the future (the clock was set back) is stale, too.
-    if age.abs() > STALE_AFTER_SECS {
-        let line = format!("{name}: Muster wrote its last status {age} s ago: it is stopped or hung");
-        return Health { code: FAILED, line };
-    }
-    let code = if needs_ready || phase == Phase::Parked { exit_code_of_phase(phase) } else { DONE };
-    Health { code, line: format!("{name}: {phase_name}{why}") }
+    Health { code, line }
 }
 
 #[cfg(test)]
@@ -193,8 +193,8 @@ mod tests {
     use super::*;
 
     fn status_in(phase: Phase, age: i64) -> StatusRead {
-        let (phase_name, why) = (phase.word().into(), ": some-rule: detail".into());
-        StatusRead::Status { phase, phase_name, name: "node1".into(), why, age }
+        let line = format!("node1: {}: some-rule: detail", phase.word());
+        StatusRead::Status { phase, phase_name: phase.word().into(), name: "node1".into(), line, age }
     }
 
     #[test]

@@ -20,6 +20,10 @@ use crate::cli::terminal::Terminal;
 use crate::cli::terminal::screen::{self, Detail};
 use crate::cli::{DONE, FAILED, Invocation, print_json, runtime};
 
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Sequence numbers start at 1.
+const BEFORE_FIRST_ENTRY: u64 = 0;
+
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct LogArgs {
     /// Show only decisions of these kinds, separated by commas.
@@ -63,8 +67,9 @@ pub fn log(ctx: &Invocation, args: &LogArgs) -> anyhow::Result<u8> {
         return verify(older, newer, status.as_ref(), ctx.json);
     }
     let is_wanted = |entry: &Entry| args.selects(entry, ctx.json);
-    let (shown, checked_log) = select(older, newer, 0, is_wanted);
-    print_entries(args, ctx.json, status.as_ref().map_or("this machine", |status| &status.node.name), shown);
+    let (shown, checked_log) = select(older, newer, BEFORE_FIRST_ENTRY, is_wanted);
+    let machine = status.as_ref().map_or("this machine", |status| status.node.name.as_str());
+    print_entries(args, ctx.json, machine, shown);
     if let Some(fault) = checked_log.faults.first() {
         eprintln!("muster: the log is damaged: {fault}; muster log --verify lists all faults");
     }
@@ -145,7 +150,7 @@ impl ShownDecision {
     }
 }
 
-/// The wanted decisions with a sequence number above `after` (0 for all), and the result of checking the hash chain.
+/// The wanted decisions with a sequence number above `after`, and the result of checking the hash chain.
 fn select(
     older: Option<ChainFile<'_>>,
     newer: ChainFile<'_>,
@@ -164,8 +169,6 @@ fn select(
     });
     (shown, checked_log)
 }
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Prints new decisions. Sequence numbers keep the position when files rotate.
 async fn follow(
@@ -214,7 +217,6 @@ struct VerifyResult {
     faults: Vec<ChainFault>,
 }
 
-/// `muster log --verify`: prints whether the log is intact.
 fn verify(
     older: Option<ChainFile<'_>>,
     newer: ChainFile<'_>,
@@ -233,10 +235,8 @@ fn verify(
         if verdict.whole {
             println!("whole: {lines} lines, numbers {first} to {last}, the last hash is {head}");
         } else {
-            println!(
-                "not whole (faults: {}): {lines} good lines, numbers {first} to {last}",
-                verdict.faults.len()
-            );
+            let faults = verdict.faults.len();
+            println!("not whole (faults: {faults}): {lines} good lines, numbers {first} to {last}");
         }
         if verdict.unfinished_bytes > 0 {
             let bytes = verdict.unfinished_bytes;
@@ -250,14 +250,16 @@ fn verify(
 
 /// Verifies the chain. A chain cannot show that its own end was cut off or rewritten, so this also compares it with
 /// the last number and hash (`head`) that a running Muster reports.
-fn judge_log(older: Option<ChainFile<'_>>, newer: ChainFile<'_>, reported: Option<&Status>) -> VerifyResult {
-    let reported = reported.map(|status| &status.decisions).filter(|reported| reported.last > 0);
+fn judge_log(older: Option<ChainFile<'_>>, newer: ChainFile<'_>, status: Option<&Status>) -> VerifyResult {
+    let reported = status.map(|status| &status.decisions).filter(|reported| reported.last > 0);
     let mut hash_in_log = None;
     let CheckedLog { lines, first, head, torn_bytes, mut faults } = walk(older, newer, |line, entry| {
         if reported.is_some_and(|reported| reported.last == entry.n) {
             hash_in_log = read(line).ok().map(|(_, head)| head.hash);
         }
     });
+
+    // A fault is printed as "line N of FILE", followed by its text.
     let last_line_number = newer.bytes.iter().filter(|&&byte| byte == b'\n').count();
     let fault = |what| ChainFault { file: newer.name.to_owned(), line: last_line_number, what };
     match (reported, hash_in_log) {
@@ -266,10 +268,8 @@ fn judge_log(older: Option<ChainFile<'_>>, newer: ChainFile<'_>, reported: Optio
             head.n, reported.last
         ))),
         (Some(reported), Some(hash_in_log)) if reported.head != hash_in_log => {
-            faults.push(fault(format!(
-                "and before: number {} is not the one that Muster wrote",
-                reported.last
-            )));
+            let number = reported.last;
+            faults.push(fault(format!("and before: number {number} is not the one that Muster wrote")));
         }
         _ => {}
     }
@@ -328,14 +328,15 @@ fn parse_since(text: &str, now_ms: i64) -> anyhow::Result<i64> {
         let today = midnight + (parse_below(hour, 24)? * 60 + parse_below(minute, 60)?) * 60_000;
         Some(if today > now_ms { today - DAY } else { today })
     };
+    let duration_ago = || parse_duration_ms(text).ok().map(|duration| now_ms.saturating_sub(duration));
+
     match text {
-        "today" => Some(midnight),
-        "yesterday" => Some(midnight - DAY),
-        _ => time_of_day().or_else(|| Some(now_ms.saturating_sub(parse_duration_ms(text).ok()?))),
+        "today" => Ok(midnight),
+        "yesterday" => Ok(midnight - DAY),
+        _ => time_of_day().or_else(duration_ago).context(
+            "give a number and its unit (90s, 30m, 2h, 7d), a time of day in UTC (22:00), today or yesterday",
+        ),
     }
-    .context(
-        "give a number and its unit (90s, 30m, 2h, 7d), a time of day in UTC (22:00), today or yesterday",
-    )
 }
 
 pub fn parse_duration_ms(text: &str) -> anyhow::Result<i64> {

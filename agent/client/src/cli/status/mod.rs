@@ -63,11 +63,8 @@ fn describe_reporter(ctx: &Invocation, status: &Status) -> String {
     if ctx.remote.is_none() {
         return String::new();
     }
-    format!(
-        "\nAs seen by {}, {} ago.\n",
-        status.node.name,
-        format_duration(age(status).max(0).unsigned_abs())
-    )
+    let ago = format_duration(age(status).max(0).unsigned_abs());
+    format!("\nAs seen by {}, {ago} ago.\n", status.node.name)
 }
 
 /// The status of the machine of `--server`, of the cluster of a kubeconfig, or else of this machine.
@@ -92,7 +89,8 @@ pub fn status(ctx: &Invocation, args: StatusArgs) -> anyhow::Result<u8> {
             return Ok(render_status(ctx, status, args.detail.is_verbose()) + &describe_reporter(ctx, status));
         }
 
-        let stale = (ctx.remote.is_some() || machine.is_some()).then(|| is_status_stale(status));
+        let is_from_other_machine = ctx.remote.is_some() || machine.is_some();
+        let stale = if is_from_other_machine { Some(is_status_stale(status)) } else { None };
         Ok(serde_json::to_string(&StatusJson { status, machines: status.machines(), stale })? + "\n")
     };
     if args.watch {
@@ -112,16 +110,17 @@ pub fn status(ctx: &Invocation, args: StatusArgs) -> anyhow::Result<u8> {
 }
 
 fn render_status(ctx: &Invocation, status: &Status, verbose: bool) -> String {
-    let text = match stale_warning(ctx, status) {
-        None if verbose => format!("{}\n\n{}", headline(status), status_table(status)),
-        Some(warning) if verbose => format!("{warning}\n\n{}", status_table(status)),
-        None => summary(status, screen::width()),
-        Some(warning) => {
-            format!("{}\n{}", wrap(&warning, "", "", screen::width()), summary(status, screen::width()))
-        }
+    let width = screen::width();
+    let warning = stale_warning(ctx, status);
+    let text = if verbose {
+        let first_line = warning.unwrap_or_else(|| headline(status));
+        format!("{first_line}\n\n{}{}", status_table(status), history::section(status, width))
+    } else if let Some(warning) = warning {
+        format!("{}\n{}", wrap(&warning, "", "", width), summary(status, width))
+    } else {
+        summary(status, width)
     };
-    let events = if verbose { history::section(status, screen::width()) } else { String::new() };
-    screen::fit_to_terminal(&explain::with_local_doc_paths(&(text + &events)))
+    screen::fit_to_terminal(&explain::with_local_doc_paths(&text))
 }
 
 /// Redraws a terminal. On other outputs it prints each status that has changed.
@@ -131,8 +130,11 @@ fn watch(json: bool, render: impl Fn() -> anyhow::Result<String>) -> anyhow::Res
     let mut last_text = String::new();
     while super::output::flush_and_find_error().is_none() {
         // Keep watching after an error, because Muster may be restarting. JSON output never shows the error.
-        let text =
-            render().unwrap_or_else(|error| if json { last_text.clone() } else { format!("{error:#}\n") });
+        let text = match render() {
+            Ok(text) => text,
+            Err(_) if json => last_text.clone(),
+            Err(error) => format!("{error:#}\n"),
+        };
         match &mut screen {
             Some(screen) => screen.draw(&text),
             None if json && text != last_text => print!("{text}"),

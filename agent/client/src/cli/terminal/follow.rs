@@ -14,6 +14,7 @@ use crate::cli::{FAILED, PARKED};
 
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_SHOWN_STEPS: usize = 12;
+const INDENT: &str = "    ";
 
 /// Whether a command stays until its work has ended.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
@@ -58,7 +59,7 @@ impl Display {
             }
             Self::Hidden => {}
             Self::Lines(log) => {
-                for line in log.list_new_lines(steps, note) {
+                for line in log.take_new_lines(steps, note) {
                     eprintln!("{:4} s  {line}", elapsed.as_secs());
                 }
             }
@@ -85,14 +86,16 @@ fn render_steps(
             Stage::Running => spinner,
             Stage::Done => "x",
         };
-        text.push_str(&wrap(&step_line(step), &format!("[{sign}] "), "    ", width));
+        text.push_str(&wrap(&step_line(step), &format!("[{sign}] "), INDENT, width));
     }
     if has_too_many {
         let done = steps.iter().filter(|step| step.stage == Stage::Done).count();
         text.push_str(&format!("{done} of {} are done\n", steps.len()));
     }
     if exit_code.is_none() {
-        text.extend(note.map(|note| wrap(note, "    ", "    ", width)));
+        if let Some(note) = note {
+            text.push_str(&wrap(note, INDENT, INDENT, width));
+        }
         text.push_str(&format!("{}. Ctrl-C stops only the watching.\n", format_duration(elapsed.as_secs())));
     }
     text
@@ -110,21 +113,25 @@ pub struct LineLog {
 }
 
 impl LineLog {
-    /// The lines that were not printed before.
-    fn list_new_lines(&mut self, steps: &[Step], note: Option<&str>) -> Vec<String> {
+    /// Returns the lines that were not printed before, and records them as printed.
+    fn take_new_lines(&mut self, steps: &[Step], note: Option<&str>) -> Vec<String> {
         let mut lines = Vec::new();
         for step in steps.iter().filter(|step| step.stage != Stage::Pending) {
-            let note = without_counters(&step.note);
-            let before = self.steps.insert(step.name.clone(), note.clone());
-            let has_new_note = !note.is_empty() && before.as_ref() != Some(&note);
-            if before.is_none() || has_new_note {
+            let step_note = without_counters(&step.note);
+            let previous = self.steps.insert(step.name.clone(), step_note.clone());
+            let has_new_note = !step_note.is_empty() && previous.as_ref() != Some(&step_note);
+            if previous.is_none() || has_new_note {
                 lines.push(step_line(step));
             }
         }
-        let before = std::mem::replace(&mut self.note, note.map(without_counters));
-        if before != self.note {
-            lines.extend(note.map(str::to_owned));
+
+        let order_note = note.map(without_counters);
+        if let Some(note) = note
+            && order_note != self.note
+        {
+            lines.push(note.to_owned());
         }
+        self.note = order_note;
         lines
     }
 }
@@ -141,9 +148,9 @@ mod tests {
     #[test]
     fn a_log_has_each_step_once_and_no_line_for_a_counter() {
         let mut log = LineLog::default();
-        assert_eq!(log.list_new_lines(&at(1, "3 MiB"), Some("9 s")), ["Prepare", "Download: 3 MiB", "9 s"]);
-        assert_eq!(log.list_new_lines(&at(1, "40 MiB"), Some("8 s")), [""; 0]);
-        assert_eq!(log.list_new_lines(&at(3, ""), None), ["Start"]);
+        assert_eq!(log.take_new_lines(&at(1, "3 MiB"), Some("9 s")), ["Prepare", "Download: 3 MiB", "9 s"]);
+        assert_eq!(log.take_new_lines(&at(1, "40 MiB"), Some("8 s")), [""; 0]);
+        assert_eq!(log.take_new_lines(&at(3, ""), None), ["Start"]);
     }
 
     #[test]

@@ -33,7 +33,7 @@ struct Collector<'a> {
     files: BTreeMap<String, MachineFile>,
     /// Where each of the files is on the workstation.
     sources: BTreeMap<String, PathBuf>,
-    /// Files of `--file` without a target path, by name. A setting that refers to a file of that name supplies it.
+    /// Files of `--file` without a target path, by name. A setting that refers to a file of that name gives the path.
     unplaced: BTreeMap<String, PathBuf>,
     /// The path at which k3s reads `registries.yaml`.
     registries_path: String,
@@ -147,12 +147,14 @@ impl Collector<'_> {
 
     fn add_files_of_settings(&mut self) -> anyhow::Result<()> {
         let k3s = self.k3s;
-        let mut server_files = named_by_flags(&k3s.server_config);
-        if self.args.worker {
-            self.server_paths.extend(server_files.drain(..).map(|file| file.path.to_owned()));
+        for file in named_by_flags(&k3s.server_config) {
+            if self.args.worker {
+                self.server_paths.insert(file.path.to_owned());
+            } else {
+                self.add_referenced(&file.setting, file.path, self.find_beside_settings(file.path))?;
+            }
         }
-
-        for file in server_files.into_iter().chain(named_by_flags(&k3s.agent_config)) {
+        for file in named_by_flags(&k3s.agent_config) {
             self.add_referenced(&file.setting, file.path, self.find_beside_settings(file.path))?;
         }
         Ok(())
@@ -174,7 +176,7 @@ impl Collector<'_> {
                 if self.args.worker && !is_for_agents(file.flag) {
                     self.server_paths.insert(file.path.to_owned());
                 } else {
-                    self.add_referenced(&file.setting, file.path, None)?;
+                    self.add_referenced(&file.setting, file.path, /* nearby */ None)?;
                 }
             }
         }
@@ -239,9 +241,10 @@ impl Collector<'_> {
     fn add_by_content(&mut self, name: &str, source: &Path) -> anyhow::Result<()> {
         let text = read_users_file(source)?;
         let kind = detect_kind(name, &text);
-        let is_manifest = kind
-            .as_ref()
-            .map_or_else(|_| resembles_manifest(&text), |kind| *kind == Some(FileKind::Manifest));
+        let is_manifest = match &kind {
+            Ok(kind) => *kind == Some(FileKind::Manifest),
+            Err(_) => resembles_manifest(&text),
+        };
         if is_manifest {
             return self.add(&format!("{}/{name}", self.directory_for(FileKind::Manifest)), source);
         }
@@ -267,7 +270,8 @@ impl Collector<'_> {
         );
 
         let file = MachineFile { path: path.into(), is_secret: true, content: read_users_file(source)? };
-        ensure!(self.files.insert(path.to_owned(), file).is_none(), "two files are for {path}");
+        ensure!(!self.files.contains_key(path), "two files are for {path}");
+        self.files.insert(path.to_owned(), file);
         self.sources.insert(path.to_owned(), source.to_owned());
         Ok(())
     }
@@ -309,11 +313,16 @@ impl Collector<'_> {
         }
 
         [AuditPolicy, DropIn, Manifest, StaticPod, Containerd, Kubelet].into_iter().find_map(|kind| {
-            let rest = path.strip_prefix(&self.directory_for(kind))?;
-            let rest = if rest.is_empty() { rest } else { rest.strip_prefix('/')? };
-            // k3s also reads manifests in subdirectories, but their names follow other rules, so they get no name
-            // here.
-            (kind != Manifest || !rest.contains('/')).then(|| format!("{}{rest}", kind.prefix()))
+            let base_path = self.directory_for(kind);
+            if path == base_path {
+                return Some(kind.prefix().to_owned());
+            }
+            let relative_path = path.strip_prefix(&format!("{base_path}/"))?;
+            // k3s also reads manifests in subdirectories, but their names follow other rules, so they get no name.
+            if kind == Manifest && relative_path.contains('/') {
+                return None;
+            }
+            Some(format!("{}{relative_path}", kind.prefix()))
         })
     }
 

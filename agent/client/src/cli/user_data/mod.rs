@@ -172,7 +172,9 @@ fn make_user_data(
     notes.extend(warnings);
     notes.extend(storage::leave_out_local_path(args, &settings.k3s, &mut files));
     notes.extend(args.from.as_deref().and_then(program::warn_of_localhost));
-    notes.extend(args.ssh_key.is_empty().then(|| ssh_keys::NO_KEY_NOTE.to_owned()));
+    if args.ssh_key.is_empty() {
+        notes.push(ssh_keys::NO_KEY_NOTE.to_owned());
+    }
     let (program, arm64_program) = choose_programs(args, release_url, &mut notes)?;
     notes.extend(describe_setup(args, settings, token_path)?);
     if let Some(running) = running {
@@ -193,17 +195,17 @@ fn make_user_data(
         arm64_program,
     };
     let mut text = first_boot.render();
-    cloud_config::append_ssh_keys(&mut text, &ssh_keys::read_keys(&args.ssh_key, &mut notes)?);
+    let keys = ssh_keys::read_keys(&args.ssh_key, &mut notes)?;
+    cloud_config::append_ssh_keys(&mut text, &keys);
     check_size(text.len(), args.cloud)?;
 
     if saved_token.is_none()
         && let Some(new_token) = token.cluster()
     {
         save_token(Path::new(token_path), new_token)?;
-        notes.insert(
-            0,
-            format!("Saved a new cluster token in {token_path}. Keep it: you need it to decrypt backups."),
-        );
+        let note =
+            format!("Saved a new cluster token in {token_path}. Keep it: you need it to decrypt backups.");
+        notes.insert(0, note);
     }
     Ok(UserData { text, notes })
 }
@@ -281,7 +283,7 @@ fn describe_setup(args: &UserDataArgs, settings: &Settings, token_path: &str) ->
                 .to_owned(),
         );
     }
-    // These are also the clouds in which machines find each other by a tag.
+    // The clouds with autoscaling groups are also those in which machines find each other by a tag.
     if args.cloud.is_some_and(Cloud::has_autoscaling_groups) {
         needs.push(format!(
             "Tag the machines muster-cluster={cluster}, and allow them to list instances: docs/discovery.md."

@@ -25,11 +25,9 @@ impl Download {
     /// the URL serves would prove nothing.
     pub(super) fn new(url: &str, sha256: Option<&Sha256>, cloud: Option<Cloud>) -> anyhow::Result<Self> {
         let is_private = cloud.is_some_and(|cloud| cloud.is_private_url(url));
-        let parsed = reqwest::Url::parse(url).ok();
-        let parsed = parsed.filter(|parsed| is_private || ["http", "https"].contains(&parsed.scheme()));
-        let parsed = parsed.context(
-            "--from needs a URL that the machines reach: http://, https://, s3:// with --cloud aws, or gs:// with --cloud gcp",
-        )?;
+        let advice = "--from needs a URL that the machines reach: http://, https://, s3:// with --cloud aws, or gs:// with --cloud gcp";
+        let parsed = reqwest::Url::parse(url).ok().context(advice)?;
+        ensure!(is_private || ["http", "https"].contains(&parsed.scheme()), advice);
         ensure!(parsed.password().is_none(), "--from cannot have a password: the machines log the URL");
 
         let sha256 = match sha256 {
@@ -42,6 +40,7 @@ impl Download {
         };
 
         let download = Self { url: parsed.into(), sha256 };
+        // A private URL cannot be checked from here, because it is read with the machines' IAM identity.
         if !is_private {
             download.check()?;
         }

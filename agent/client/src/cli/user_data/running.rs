@@ -38,9 +38,9 @@ impl RunningCluster {
 
         let mut conflicts = Vec::from_iter(self.find_gossip_mismatch(loaded, &new));
         if !is_for_workers {
-            let found = self.list_conflicts(loaded, &new);
-            conflicts
-                .extend(found.iter().map(|conflict| format!("{}; {}", conflict.detail, conflict.advice)));
+            for conflict in self.list_conflicts(loaded, &new) {
+                conflicts.push(format!("{}; {}", conflict.detail, conflict.advice));
+            }
         }
         ensure!(conflicts.is_empty(), "a refresh cannot make these changes:\n  {}", conflicts.join("\n  "));
 
@@ -58,17 +58,18 @@ impl RunningCluster {
                 self.name
             )]);
         }
-        Ok([self.describe_changes(loaded, &new)].into_iter().chain(self.list_ignored(loaded, &new)).collect())
+
+        let mut notes = vec![self.describe_changes(loaded, &new)];
+        notes.extend(self.list_ignored(loaded, &new));
+        Ok(notes)
     }
 
     /// Why the new machines could not even gossip with the cluster: another cluster name, port or token.
     fn find_gossip_mismatch(&self, loaded: &Loaded, new: &PublishedSettings) -> Option<String> {
         let settings = &loaded.settings;
         if settings.cluster != self.name {
-            return Some(format!(
-                "cluster is {}, and the cluster is {}. Put it back",
-                settings.cluster, self.name
-            ));
+            let given = &settings.cluster;
+            return Some(format!("cluster is {given}, and the cluster is {}. Put it back", self.name));
         }
 
         let port_of = |published: &PublishedSettings| published.read_value("gossip-port");
@@ -116,19 +117,20 @@ impl RunningCluster {
 
     /// Warnings about values that would have no effect: those that a revision overrides, and an older k3s version.
     fn list_ignored(&self, loaded: &Loaded, new: &PublishedSettings) -> Vec<String> {
-        let is_overridden = |name: &&String| {
-            new.values.get(*name).is_some_and(|value| self.settings.values.get(*name) != Some(value))
-        };
-        let overridden = self.settings.revised.iter().filter(is_overridden).map(|name| {
-            format!("Warning: a revision overrides {name}. To use the value in this file: muster config unset {name}")
-        });
+        let mut warnings = Vec::new();
+        for name in &self.settings.revised {
+            if new.values.get(name).is_some_and(|value| self.settings.values.get(name) != Some(value)) {
+                warnings.push(format!(
+                    "Warning: a revision overrides {name}. To use the value in this file: muster config unset {name}"
+                ));
+            }
+        }
 
         let k3s = &loaded.settings.k3s;
-        let is_older =
-            k3s.is_version_explicit && Release::parse(&k3s.version) < Release::parse(&self.release);
-        let older = is_older.then(|| {
-            format!("Warning: k3s.version is {}, and the cluster keeps {}.", k3s.version, self.release)
-        });
-        overridden.chain(older).collect()
+        if k3s.is_version_explicit && Release::parse(&k3s.version) < Release::parse(&self.release) {
+            let (wanted, release) = (&k3s.version, &self.release);
+            warnings.push(format!("Warning: k3s.version is {wanted}, and the cluster keeps {release}."));
+        }
+        warnings
     }
 }

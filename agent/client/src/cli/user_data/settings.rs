@@ -54,14 +54,16 @@ pub(super) fn build_settings(
         write_beneath(root, Path::new(CONFIG_FILE), &description.settings)?;
     }
     let listed_files = description.as_ref().map_or(&[][..], |description| &description.files);
-    let options = render_options(args, &explicit_settings_with(&NoK3sFiles, root, &env, &flags))?;
-    write_beneath(root, Path::new(OPTIONS_FILE), &options)?;
 
+    // The options depend on the user's settings, so the settings are read before and after the options are added.
+    let users_settings = explicit_settings_with(&NoK3sFiles, root, &env, &flags);
+    write_beneath(root, Path::new(OPTIONS_FILE), &render_options(args, &users_settings)?)?;
     let mut settings = explicit_settings_with(&NoK3sFiles, root, &env, &flags);
     if let Some(setting) = settings.iter().find(|setting| PER_MACHINE_KEYS.contains(&setting.key)) {
         bail!("{} describes one machine, and all machines get this file. Leave it out", setting.key);
     }
 
+    // The loader checks the token and the files that the settings name, so they must be in the temporary root.
     let token = match token {
         GroupToken::Cluster(token) => token.expose(),
         GroupToken::Worker(token) => token.expose(),
@@ -79,6 +81,7 @@ pub(super) fn build_settings(
         settings = keep_for_workers(settings);
     }
     let mut files = vec![render_config(&settings)?];
+    // Read the files again, because workers keep fewer settings, and get only the files that those name.
     files.extend(read_named_files(args, &settings, listed_files)?);
 
     let (k3s_files, mut warnings) =
@@ -178,7 +181,9 @@ fn check_against_options(args: &UserDataArgs, loaded: &Loaded) -> anyhow::Result
 fn render_config(settings: &[ExplicitSetting]) -> anyhow::Result<MachineFile> {
     let mut document = json!({ "token-file": TOKEN_FILE });
     for setting in settings {
-        *setting.key.split('.').fold(&mut document, |table, name| &mut table[name]) = setting.value.clone();
+        // A key such as `k3s.version` is a path through nested tables. Indexing creates the missing ones.
+        let entry = setting.key.split('.').fold(&mut document, |table, name| &mut table[name]);
+        *entry = setting.value.clone();
     }
 
     // Drop the error, because it could quote a secret.
@@ -213,11 +218,8 @@ fn read_named_files(
         let content = read_users_file(source).map_err(|error| {
             anyhow!("{}: {error:#}. Put the file for the machines at {}", setting.key, nearby.display())
         })?;
-        files.push(MachineFile {
-            path: path.to_owned(),
-            is_secret: setting.secret_file().is_some(),
-            content,
-        });
+        let is_secret = setting.secret_file().is_some();
+        files.push(MachineFile { path: path.to_owned(), is_secret, content });
     }
     Ok(files)
 }

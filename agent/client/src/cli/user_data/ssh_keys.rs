@@ -10,7 +10,8 @@ use super::users_file::read_users_file;
 
 pub(super) const NO_KEY_NOTE: &str = "These machines get no SSH key from this file. Upgrades, settings and restores need one: --ssh-key ~/.ssh/id_ed25519.pub";
 
-/// Reads files in the form of `authorized_keys`. An error quotes nothing, because the file may be a private key.
+/// Reads files in the form of `authorized_keys`, and adds a warning to `notes` for each damaged key. An error quotes
+/// nothing, because the file may be a private key.
 pub(super) fn read_keys(files: &[PathBuf], notes: &mut Vec<String>) -> anyhow::Result<Vec<String>> {
     let mut keys = Vec::new();
     let mut faults = Vec::new();

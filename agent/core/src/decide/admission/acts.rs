@@ -13,12 +13,15 @@ use crate::types::NodeId;
 
 /// The only way to get the value that [`crate::engine::World::perform`] takes.
 pub fn admit_act(seen: &Observed, act: &Act) -> Result<Admitted<Act>, Refusal> {
-    // A restart may serve several operations, and may happen if the table allows any of them.
-    let answers = operations_of(seen, act).into_iter().map(|operation| admit_now(seen, operation));
-    if let Some(Err(refusal)) = answers.reduce(Result::or) {
-        return Err(refusal);
+    // A restart may serve several operations, and is admitted if any of them is. An act without any is admitted, too.
+    let mut last_refusal = None;
+    for operation in operations_of(seen, act) {
+        match admit_now(seen, operation) {
+            Ok(()) => return Ok(Admitted(act.clone())),
+            Err(refusal) => last_refusal = Some(refusal),
+        }
     }
-    Ok(Admitted(act.clone()))
+    if let Some(refusal) = last_refusal { Err(refusal) } else { Ok(Admitted(act.clone())) }
 }
 
 /// The table's rows that apply to an act. An act without a row is always admitted.
@@ -33,9 +36,7 @@ fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
             vec![Operation::Repair]
         }
         Act::RemoveNode { name, .. } if *name != seen.node.name => vec![Operation::Heal],
-        Act::RemoveNode { .. } | Act::Repair { .. } => {
-            vec![Operation::Repair]
-        }
+        Act::RemoveNode { .. } | Act::Repair { .. } => vec![Operation::Repair],
 
         // These continue a change that is already on disk. Stopping halfway would do more harm.
         Act::Adopt { .. }

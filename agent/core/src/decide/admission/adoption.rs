@@ -39,11 +39,8 @@ impl TakeOverFacts<'_> {
         if !self.without_muster.is_empty() {
             let detail =
                 format!("Muster does not answer on these servers: {}", self.without_muster.join(", "));
-            return Some(Why::new(
-                Rule::AdoptionBlocked,
-                detail,
-                "for each: muster invite | ssh root@ADDRESS sh",
-            ));
+            let next = "for each: muster invite | ssh root@ADDRESS sh";
+            return Some(Why::new(Rule::AdoptionBlocked, detail, next));
         }
         self.upgrade_plans.map(|plans| plans.why(Rule::AdoptionBlocked))
     }
@@ -66,10 +63,6 @@ pub fn admit_undo(
     let adoption_step = record.adoption.as_ref().map(|adoption| adoption.step);
     let is_switching =
         adoption_step.is_some_and(|step| !matches!(step, AdoptionStep::Watching | AdoptionStep::Done));
-    let switching = || {
-        let next = "wait until muster why no longer says adopting";
-        Why::new(Rule::Adopting, "k3s is being switched over on this machine", next)
-    };
     let refused = |detail: String| {
         Why::new(Rule::AdoptionRefused, detail, "keep Muster here, or remove it with k3s: muster uninstall")
     };
@@ -82,7 +75,11 @@ pub fn admit_undo(
             "the cluster was recovered or restored since this server's adoption".to_owned(),
         )),
         Recovery => find_recovery_hazard(&record.data),
-        K3sOnTrial => known_hazard(is_switching.then(switching)),
+        K3sOnTrial if is_switching => {
+            let next = "wait until muster why no longer says adopting";
+            Known::Yes(Why::new(Rule::Adopting, "k3s is being switched over on this machine", next))
+        }
+        K3sOnTrial => Known::Absent,
         WouldNotStart => find_obstacle_to_undo(record, adoption_step, old_files).map(refused),
         _ => Known::default(),
     })
@@ -94,23 +91,23 @@ fn find_obstacle_to_undo(
     adoption_step: Option<AdoptionStep>,
     old_files: &Known<OldFiles>,
 ) -> Known<String> {
-    Known::Yes(match (adoption_step, record.role()) {
+    let obstacle = |text: &str| Known::Yes(text.to_owned());
+    let is_member = record.role().is_some();
+    match adoption_step {
         // A member without a record of its adoption has given up the adopted data since.
-        (None, Some(_)) => "this machine has joined again since its adoption".to_owned(),
-        (Some(AdoptionStep::Done), None) => "this machine is no member now".to_owned(),
-        (Some(AdoptionStep::Done), Some(_)) => match old_files {
-            Known::Unknown(unread) => return Known::Unknown(unread.clone()),
-            Known::Absent => "the copies of k3s's old files are gone".to_owned(),
-            Known::Yes(OldFiles::OfOtherRole) => "k3s's old files are for the other role".to_owned(),
-            Known::Yes(OldFiles::OfThisRole(changed)) if changed.is_empty() => return Known::Absent,
+        None if is_member => obstacle("this machine has joined again since its adoption"),
+        Some(AdoptionStep::Done) if !is_member => obstacle("this machine is no member now"),
+        Some(AdoptionStep::Done) => match old_files {
+            Known::Unknown(unread) => Known::Unknown(unread.clone()),
+            Known::Absent => obstacle("the copies of k3s's old files are gone"),
+            Known::Yes(OldFiles::OfOtherRole) => obstacle("k3s's old files are for the other role"),
+            Known::Yes(OldFiles::OfThisRole(changed)) if changed.is_empty() => Known::Absent,
             Known::Yes(OldFiles::OfThisRole(changed)) => {
-                format!(
-                    "k3s's old files would take back later changes of these flags: {}",
-                    changed.join(", ")
-                )
+                let flags = changed.join(", ");
+                Known::Yes(format!("k3s's old files would take back later changes of these flags: {flags}"))
             }
         },
         // k3s still has its own files, or is being switched.
-        (None, None) | (Some(_), _) => return Known::Absent,
-    })
+        None | Some(_) => Known::Absent,
+    }
 }

@@ -211,23 +211,28 @@ impl<T> Admitted<T> {
 impl Hazard {
     /// The reason to treat this hazard as present, or `None` if it is absent. An unknown hazard counts as present.
     pub fn reason_unless_absent(self, found: Known<Why>) -> Option<Why> {
-        found.into_result().unwrap_or_else(|unread| {
-            let detail = format!("Muster cannot tell whether {}: it {unread}", self.describe());
-            Some(Why::new(Rule::RemedyFailed, detail, format!("waits until Muster can read {}", unread.what)))
-        })
+        match found {
+            Known::Yes(why) => Some(why),
+            Known::Absent => None,
+            Known::Unknown(unread) => {
+                let detail = format!("Muster cannot tell whether {}: it {unread}", self.describe());
+                let next = format!("waits until Muster can read {}", unread.what);
+                Some(Why::new(Rule::RemedyFailed, detail, next))
+            }
+        }
     }
 }
 
 /// Refuses an operation with the first present hazard that would stop it. `find` is asked only about such hazards.
 pub fn admit(
     operation: Operation,
-    moment: AdmissionPoint,
+    point: AdmissionPoint,
     find: impl Fn(Hazard) -> Known<Why>,
 ) -> Result<(), Refusal> {
     for &hazard in Hazard::ALL {
         let would_stop = match operation.verdict_under(hazard) {
             Verdict::Allow => false,
-            Verdict::Wait => moment == AdmissionPoint::Act,
+            Verdict::Wait => point == AdmissionPoint::Act,
             Verdict::Refuse => true,
         };
         if would_stop && let Some(why) = hazard.reason_unless_absent(find(hazard)) {
@@ -260,17 +265,19 @@ pub(crate) fn find_watched_hazard(is_watched: Known<()>) -> Known<Why> {
 /// command refuses [`Hazard::Watched`].
 pub fn admit_command(is_watched: &Known<()>) -> Result<(), Refusal> {
     let hazard = Hazard::Watched;
-    hazard
-        .reason_unless_absent(find_watched_hazard(is_watched.clone()))
-        .map_or(Ok(()), |why| Err(Refusal { hazard, why }))
+    match hazard.reason_unless_absent(find_watched_hazard(is_watched.clone())) {
+        Some(why) => Err(Refusal { hazard, why }),
+        None => Ok(()),
+    }
 }
 
 /// [`Hazard::Recovery`] is present while the ledger shows a recovery.
 pub(crate) fn find_recovery_hazard(data: &crate::ledger::Data) -> Known<Why> {
-    let why = || {
-        Why::new(Rule::Recovering, "a recovery is under way on this machine", "wait for its end: muster why")
-    };
-    known_hazard(matches!(data, crate::ledger::Data::Recovering { .. }).then(why))
+    if !matches!(data, crate::ledger::Data::Recovering { .. }) {
+        return Known::Absent;
+    }
+    let detail = "a recovery is under way on this machine";
+    Known::Yes(Why::new(Rule::Recovering, detail, "wait for its end: muster why"))
 }
 
 #[cfg(test)]

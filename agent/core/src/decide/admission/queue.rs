@@ -59,40 +59,48 @@ pub(super) fn find_holder(seen: &Observed, asking: Option<PlannedOperation>) -> 
 /// Detects a holder of the lock that makes no progress. The timer is in memory, so a restart of Muster resets it.
 #[derive(Debug, Default)]
 pub struct StallTimer {
-    /// The holder as it was at its last progress, and when that was.
-    holder: Option<(QueueEntry, Instant)>,
+    holder: Option<Holder>,
     stalled: Vec<QueueEntry>,
 }
 
+/// The holder of the lock, as it was at its last progress.
+#[derive(Debug, Clone, Copy)]
+struct Holder {
+    entry: QueueEntry,
+    progressed_at: Instant,
+}
+
 impl StallTimer {
-    /// Returns the operations that have stalled, and have not advanced since.
+    /// Advances the timer. Returns the operations that have stalled, and have made no progress since.
     pub fn observe(&mut self, seen: &Observed) -> Vec<PlannedOperation> {
-        let mut queue = list_reported(seen);
-        // Progress clears the holder, so that its timer starts again below.
-        self.holder.take_if(|(entry, _)| !has_made_no_progress(entry, &queue));
-        if let Some((entry, since)) = self.holder
-            && entry.state == QueueState::Running
-            && seen.age(since) >= STALL_LIMIT
-        {
-            self.stalled.push(entry);
-        }
+        let queue = list_reported(seen);
         self.stalled.retain(|entry| has_made_no_progress(entry, &queue));
+        self.holder = self.holder.filter(|holder| has_made_no_progress(&holder.entry, &queue));
+
+        if let Some(holder) = self.holder
+            && holder.entry.state == QueueState::Running
+            && seen.age(holder.progressed_at) >= STALL_LIMIT
+        {
+            self.stalled.push(holder.entry);
+        }
         let stalled = Vec::from_iter(self.stalled.iter().map(|entry| entry.operation));
 
-        queue.retain(|entry| entry.holds_lock() && !stalled.contains(&entry.operation));
-        self.holder = match (queue.first(), self.holder) {
-            (Some(first), Some((holder, _))) if first.operation == holder.operation => self.holder,
-            (Some(first), _) => Some((*first, seen.now)),
-            (None, _) => None,
-        };
+        // The timer starts again if the lock has changed hands, or if progress has cleared the holder above.
+        let current = queue.iter().find(|entry| entry.holds_lock() && !stalled.contains(&entry.operation));
+        let timed_operation = self.holder.map(|holder| holder.entry.operation);
+        if current.map(|entry| entry.operation) != timed_operation {
+            self.holder = current.map(|&entry| Holder { entry, progressed_at: seen.now });
+        }
         stalled
     }
 }
 
-/// Progress is a new state or a lower `machines_left`. A higher count is none: it rises when a machine returns.
+/// Whether an operation is still queued, and has made no progress. Progress is a new state or a lower `machines_left`.
+/// A higher count is not progress: it rises when a machine returns.
 fn has_made_no_progress(earlier: &QueueEntry, queue: &[QueueEntry]) -> bool {
     queue.iter().any(|current| {
-        (current.operation, current.state) == (earlier.operation, earlier.state)
+        current.operation == earlier.operation
+            && current.state == earlier.state
             && current.machines_left >= earlier.machines_left
     })
 }

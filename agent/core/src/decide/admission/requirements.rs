@@ -26,17 +26,18 @@ impl DrillHealth<'_> {
         if self.is_status_stale {
             return Err("Muster does not run on this machine, or hangs: systemctl status muster".into());
         }
-        let mut problems = self.problems.iter();
-        if let Some(Why { rule, detail, .. }) = problems.next() {
-            let more = problems.count();
-            let more = if more == 0 { String::new() } else { format!(", and {more} more") };
+        if let Some((Why { rule, detail, .. }, others)) = self.problems.split_first() {
+            let more = if others.is_empty() { String::new() } else { format!(", and {} more", others.len()) };
             return Err(format!(
                 "The cluster is not healthy: {rule}: {detail}{more}. See muster health --all"
             ));
         }
-        self.not_serving.map_or(Ok(()), |name| {
-            Err(format!("{name} does not say that its API takes requests. Nothing else is wrong; try again."))
-        })
+        if let Some(name) = self.not_serving {
+            return Err(format!(
+                "{name} does not say that its API takes requests. Nothing else is wrong; try again."
+            ));
+        }
+        Ok(())
     }
 }
 
@@ -54,24 +55,28 @@ pub struct DrillOutage {
 impl DrillOutage {
     pub fn check(self) -> Result<(), String> {
         let Self { target, seconds, voters, wanted_servers, grace } = self;
+        if wanted_servers < voters {
+            return Err(format!("There are {voters} servers, and Muster is about to remove one."));
+        }
+        let others_keep_quorum = voters.saturating_sub(1) >= majority(voters);
+        if target != DrillTarget::Quorum && !others_keep_quorum {
+            return Err(format!(
+                "Without this server the cluster would lose its quorum. It needs 3 servers, and has {voters}."
+            ));
+        }
+
         let max_seconds = target.max_duration(grace).as_secs();
         let grace = grace.as_secs();
-        let others_keep_quorum = voters.saturating_sub(1) >= majority(voters);
-        Err(if wanted_servers < voters {
-            format!("There are {voters} servers, and Muster is about to remove one.")
-        } else if target != DrillTarget::Quorum && !others_keep_quorum {
-            format!(
-                "Without this server the cluster would lose its quorum. It needs 3 servers, and has {voters}."
-            )
-        } else if max_seconds < MIN_OUTAGE_SECONDS {
-            format!("healing.grace-s is {grace}: a drill needs at least {}.", 2 * MIN_OUTAGE_SECONDS)
-        } else if !(MIN_OUTAGE_SECONDS..=max_seconds).contains(&seconds) {
-            format!(
+        if max_seconds < MIN_OUTAGE_SECONDS {
+            let min_grace = 2 * MIN_OUTAGE_SECONDS;
+            return Err(format!("healing.grace-s is {grace}: a drill needs at least {min_grace}."));
+        }
+        if !(MIN_OUTAGE_SECONDS..=max_seconds).contains(&seconds) {
+            return Err(format!(
                 "--seconds must be from {MIN_OUTAGE_SECONDS} to {max_seconds}: a silent server is replaced after {grace} s."
-            )
-        } else {
-            return Ok(());
-        })
+            ));
+        }
+        Ok(())
     }
 }
 
@@ -88,26 +93,25 @@ pub struct KeyRotation<'a> {
 
 impl KeyRotation<'_> {
     pub fn check(&self) -> Result<(), String> {
-        let survives = |release: Option<&str>| {
-            release.and_then(Release::parse).is_some_and(Release::survives_key_rotation)
-        };
-        let too_old_server = self.servers.iter().find(|(_, release)| !survives(*release));
-        Err(match (self.active_key, too_old_server) {
-            (Some(key), _) if !key.starts_with("AES-CBC") => {
-                "k3s can replace only aescbc keys while Secrets stay readable. Nothing was changed. To do it by hand, run k3s \
-                 secrets-encrypt rotate-keys, then restart k3s on one server after another"
-                    .into()
+        if self.active_key.is_some_and(|key| !key.starts_with("AES-CBC")) {
+            let message = "k3s can replace only aescbc keys while Secrets stay readable. Nothing was changed. To do it by \
+                           hand, run k3s secrets-encrypt rotate-keys, then restart k3s on one server after another";
+            return Err(message.into());
+        }
+        if self.active_key.is_none() && !self.is_first_key {
+            let message = "k3s does not encrypt Secrets in this cluster, so there is no key to replace. Nothing was changed";
+            return Err(message.into());
+        }
+        for &(name, release) in &self.servers {
+            if !release.and_then(Release::parse).is_some_and(Release::survives_key_rotation) {
+                return Err(format!(
+                    "{name} runs k3s {}. Before v1.33.10, v1.34.6 and v1.35.3, an interrupted change of the key can ruin the \
+                     cluster. Nothing was changed. Upgrade first: muster upgrade k3s RELEASE",
+                    release.unwrap_or("of an unknown release")
+                ));
             }
-            (None, _) if !self.is_first_key => {
-                "k3s does not encrypt Secrets in this cluster, so there is no key to replace. Nothing was changed".into()
-            }
-            (_, Some((name, release))) => format!(
-                "{name} runs k3s {}. Before v1.33.10, v1.34.6 and v1.35.3, an interrupted change of the key can ruin the cluster. \
-                 Nothing was changed. Upgrade first: muster upgrade k3s RELEASE",
-                release.unwrap_or("of an unknown release")
-            ),
-            (_, None) => return Ok(()),
-        })
+        }
+        Ok(())
     }
 }
 
@@ -188,17 +192,16 @@ pub struct K3sUpgrade<'a> {
 impl K3sUpgrade<'_> {
     pub fn check(&self) -> Result<(), String> {
         let release = self.release;
-        if let Some(named) =
-            self.configured_release.filter(|named| Release::parse(named) > Release::parse(release))
+        if let Some(configured) = self.configured_release
+            && Release::parse(configured) > Release::parse(release)
         {
             return Err(format!(
-                "k3s.version names {named} on this machine, and the newest counts. Change it on all servers first"
+                "k3s.version names {configured} on this machine, and the newest counts. Change it on all servers first"
             ));
         }
-        self.running_releases
-            .iter()
-            .try_for_each(|running| check_upgrade(running, release))
-            .map_err(|cause| cause.to_string())?;
+        for running in &self.running_releases {
+            check_upgrade(running, release).map_err(|cause| cause.to_string())?;
+        }
         if let Some(pinned) = self.pinned_release
             && pinned != release
             && let Some(mirror) = &self.mirror

@@ -59,7 +59,7 @@ pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
         Split | KeysDiffer | ServerLeaving | Needed => Known::Absent,
         // `muster adopt --take-over` checks for servers without Muster before it gives its order.
         Unmanaged => Known::Absent,
-        // Only commands check these, so they are unknown here.
+        // Only commands check these, so they are unknown here, which is the default of `Known`.
         WouldFound | MayRun | NotServing => Known::default(),
     }
 }
@@ -116,19 +116,19 @@ pub fn refused_requests(seen: &Observed) -> BTreeMap<String, Why> {
         return BTreeMap::new();
     }
 
-    let find = |kind| known_hazard(hazard(seen, kind).yes().cloned());
-    let refused = |operation: Operation| {
-        let refusal = admit(operation, AdmissionPoint::Request, find).err()?;
-        Some((operation.name().to_owned(), refusal.why))
-    };
-    let requests =
-        [UpgradeK3s, UpgradeMuster, ChangeSettings, RotateKey, RotateToken, Recover, Drill].into_iter();
-    requests.filter_map(refused).collect()
+    let find_known = |kind| known_hazard(hazard(seen, kind).yes().cloned());
+    let mut refused = BTreeMap::new();
+    for operation in [UpgradeK3s, UpgradeMuster, ChangeSettings, RotateKey, RotateToken, Recover, Drill] {
+        if let Err(refusal) = admit(operation, AdmissionPoint::Request, find_known) {
+            refused.insert(operation.name().to_owned(), refusal.why);
+        }
+    }
+    refused
 }
 
 fn first_watched<'a>(mut machines: impl Iterator<Item = &'a Claim>) -> Option<Why> {
     let is_watched = |claim: &&Claim| claim.adoption.as_ref().is_some_and(|adoption| adoption.watched);
-    Some(explain_watched_machine(&machines.find(is_watched)?.name))
+    machines.find(is_watched).map(|claim| explain_watched_machine(&claim.name))
 }
 
 pub(crate) fn explain_watched_machine(name: &str) -> Why {
@@ -136,29 +136,35 @@ pub(crate) fn explain_watched_machine(name: &str) -> Why {
     Why::new(Rule::AdoptionWatching, format!("Muster only watches k3s on {name}"), next)
 }
 
-/// Reports another server that leaves before this one. A server whose Node is being deleted goes first, and if both
-/// Nodes are, the lower name does. Among servers that only ask to leave, the lower ID goes first.
+/// Reports another server that leaves before this one. Servers whose Nodes are being deleted go first.
 fn server_leaves(seen: &Observed) -> Option<Why> {
+    let name = find_server_deleted_first(seen).or_else(|| find_server_asking_first(seen))?;
+    let next = format!("waits for {name}, which leaves the cluster");
+    Some(Why::new(Rule::Removing, format!("{name} leaves"), next))
+}
+
+/// Another server whose Node is being deleted. If this server's Node is too, the lower name goes first.
+fn find_server_deleted_first(seen: &Observed) -> Option<&str> {
     let is_own_node_being_deleted = seen.heal.requests.leave.is_some()
         && seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
-    let leaves_after_us = |name: &str| is_own_node_being_deleted && *name > *seen.node.name;
-    let deleting = seen
-        .heal
+    seen.heal
         .listed_nodes()
-        .filter(|node| node.server && node.deleting && !leaves_after_us(&node.name))
-        .map(|node| &node.name);
+        .filter(|node| node.server && node.deleting && is_other_member(seen, &node.name))
+        .find(|node| !is_own_node_being_deleted || node.name < seen.node.name)
+        .map(|node| node.name.as_str())
+}
 
-    let leaves_before_us = |claim: &Claim| seen.heal.requests.leave.is_none() || claim.owner < seen.node.id;
-    let asking_to_leave =
-        seen.other_servers().filter(|claim| claim.asks() == Some(Ask::Leaving) && leaves_before_us(claim));
-    let is_other_member =
-        |name: &&String| **name != seen.node.name && quorum::has_member(seen.own_members(), name);
-    let name = deleting.chain(asking_to_leave.map(|claim| &claim.name)).find(is_other_member)?;
-    Some(Why::new(
-        Rule::Removing,
-        format!("{name} leaves"),
-        format!("waits for {name}, which leaves the cluster"),
-    ))
+/// Another server that asks to leave. If this server does too, the lower ID goes first.
+fn find_server_asking_first(seen: &Observed) -> Option<&str> {
+    let wants_to_leave = seen.heal.requests.leave.is_some();
+    seen.other_servers()
+        .filter(|claim| claim.asks() == Some(Ask::Leaving) && is_other_member(seen, &claim.name))
+        .find(|claim| !wants_to_leave || claim.owner < seen.node.id)
+        .map(|claim| claim.name.as_str())
+}
+
+fn is_other_member(seen: &Observed, name: &str) -> bool {
+    name != seen.node.name && quorum::has_member(seen.own_members(), name)
 }
 
 fn check_quorum_without_us(seen: &Observed) -> Known<Why> {
@@ -184,8 +190,10 @@ fn settings_are_untried(seen: &Observed) -> Option<Cow<'static, str>> {
     let is_untried = !restart.changed_settings.is_empty()
         || restart.settings.trial_started_at.is_some()
         || must_assume_settings_changed(seen.view());
-    (is_untried && !restart.release.is_binary_replaced)
-        .then(|| "waits until k3s has worked with its changed settings".into())
+    if !is_untried || restart.release.is_binary_replaced {
+        return None;
+    }
+    Some("waits until k3s has worked with its changed settings".into())
 }
 
 /// Holds an operation back while k3s is on trial. Otherwise a new Muster, for example, would be blamed if k3s fails.
@@ -223,12 +231,16 @@ fn find_unhealthy_agent(seen: &Observed) -> Option<Cow<'static, str>> {
 /// Delays this machine's leave after a disruption budget has blocked its drain. Every attempt evicts the other
 /// pods, so the drain is retried only after a backoff, and only while Kubernetes answers.
 fn find_budget_block(seen: &Observed) -> Option<Why> {
-    if !seen.heal.requests.leave.as_ref()?.stops_at_budgets() {
+    let leave = seen.heal.requests.leave.as_ref()?;
+    if !leave.stops_at_budgets() {
         return None;
     }
     let blocked_drain = seen.heal.held_drains.get(&seen.node.name)?;
-    let next = "Muster retries within an hour. To retry now, run the command again. To end the pod anyway, add --ignore-budgets";
     let is_backing_off = blocked_drain.time_until_retry(seen.now).is_some();
-    (is_backing_off || seen.k3s.ready.is_unknown())
-        .then(|| Why::new(Rule::LeaveRefused, blocked_drain.cause.clone(), next))
+    let kubernetes_answers = !seen.k3s.ready.is_unknown();
+    if !is_backing_off && kubernetes_answers {
+        return None;
+    }
+    let next = "Muster retries within an hour. To retry now, run the command again. To end the pod anyway, add --ignore-budgets";
+    Some(Why::new(Rule::LeaveRefused, blocked_drain.cause.clone(), next))
 }

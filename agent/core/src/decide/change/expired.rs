@@ -56,7 +56,7 @@ pub(in crate::decide) fn renew_certificates(case: &Case<'_>, plan: &mut Plan) {
 
 fn find_restart_blocker(case: &Case<'_>, expiry_age: Duration) -> Option<Cow<'static, str>> {
     let seen = case.seen;
-    // A restart since the expiry has not helped, so wait `RETRY_DELAY` before the next.
+    // If k3s was restarted after the expiry, that has not helped. The next restart then waits for `RETRY_DELAY`.
     if super::turn_waits::restarted_within(seen.view(), expiry_age.min(RETRY_DELAY)) {
         return Some(
             "a restart has not renewed it, and the next follows within an hour. Run: muster doctor".into(),
@@ -73,14 +73,12 @@ fn find_restart_blocker(case: &Case<'_>, expiry_age: Duration) -> Option<Cow<'st
     let find_hazard =
         |kind| if kind == Hazard::KeysDiffer && loses_no_key { Known::Absent } else { hazard(seen, kind) };
     let refusal = admit(Operation::RenewNow, AdmissionPoint::Act, find_hazard).err()?;
-    Some(match refusal.hazard {
-        Hazard::KeysDiffer => {
-            "this server may have the only key to some Secrets. Copy server/cred from k3s's data \
-                               directory to a safe place, then: systemctl restart k3s"
-                .into()
-        }
-        _ => refusal.why.next,
-    })
+    if refusal.hazard == Hazard::KeysDiffer {
+        let advice = "this server may have the only key to some Secrets. Copy server/cred from k3s's data \
+                      directory to a safe place, then: systemctl restart k3s";
+        return Some(advice.into());
+    }
+    Some(refusal.why.next)
 }
 
 #[cfg(test)]

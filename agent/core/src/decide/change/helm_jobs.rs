@@ -26,6 +26,7 @@ pub(super) struct Releases {
     pub(super) running: Option<String>,
     /// The last release that has passed the health checks here.
     pub(super) last_healthy: Option<String>,
+    /// Whether all other servers run `running` too.
     pub(super) servers_agree: bool,
 }
 
@@ -38,7 +39,7 @@ pub(super) struct HelmJobs {
 }
 
 impl HelmJobs {
-    /// Records the `jobs` (name, and whether it has finished), and returns the entries that replace the jobs' in the
+    /// Records the `jobs` (name, and whether it has finished), and returns their entries for the next version of the
     /// `saved` list. A job that has never finished, not even before the upgrade, is ignored.
     pub(super) fn record(
         &mut self,
@@ -51,21 +52,30 @@ impl HelmJobs {
         self.unfinished_job =
             jobs.iter().find(|(_, is_finished)| !**is_finished).map(|(name, _)| name.clone());
 
-        let Releases { running: runs, last_healthy: ran, servers_agree } = &self.releases;
-        let saved_release =
-            saved.iter().find_map(|entry| entry.strip_prefix(FINISHED_WITH)).or(ran.as_deref());
-        let are_jobs_done = *servers_agree && self.unfinished_job.is_none();
-        let last_finished_release =
-            if are_jobs_done { runs.as_deref().or(saved_release) } else { saved_release };
-
-        let is_upgrading = last_finished_release.zip(runs.as_deref()).is_some_and(|(old, new)| old != new);
-        self.waiting_since = (is_upgrading && *servers_agree).then(|| self.waiting_since.unwrap_or(now));
+        let finished_release = self.find_finished_release(saved).map(str::to_owned);
+        let Releases { running, servers_agree, .. } = &self.releases;
+        let is_upgrading = running.is_some() && finished_release.is_some() && *running != finished_release;
+        if is_upgrading && *servers_agree {
+            self.waiting_since.get_or_insert(now);
+        } else {
+            self.waiting_since = None;
+        }
 
         if jobs.is_empty() {
             return Vec::new();
         }
-        let marker = last_finished_release.map(|release| format!("{FINISHED_WITH}{release}"));
+        let marker = finished_release.map(|release| format!("{FINISHED_WITH}{release}"));
         jobs.into_keys().chain(marker).collect()
+    }
+
+    /// The last release with which all jobs have finished. If none is saved, it is the last healthy release.
+    fn find_finished_release<'a>(&'a self, saved: &'a BTreeSet<String>) -> Option<&'a str> {
+        let Releases { running, last_healthy, servers_agree } = &self.releases;
+        let are_jobs_done = *servers_agree && self.unfinished_job.is_none();
+        if are_jobs_done && running.is_some() {
+            return running.as_deref();
+        }
+        saved.iter().find_map(|entry| entry.strip_prefix(FINISHED_WITH)).or(last_healthy.as_deref())
     }
 
     /// A saved job that no longer exists counts as unfinished for `RECREATE_TIMEOUT`, as k3s may be recreating it.
@@ -89,10 +99,11 @@ impl HelmJobs {
     }
 
     pub(super) fn find_obstacle(&self, now: Instant) -> Option<Unhealthy> {
-        let waited = now - self.waiting_since?;
-        let cause = format!("{} has not finished since the upgrade", self.unfinished_job.as_ref()?);
+        let waiting_since = self.waiting_since?;
+        let job = self.unfinished_job.as_ref()?;
 
-        Some(Unhealthy { cause, is_persistent: waited >= REPORT_AFTER })
+        let cause = format!("{job} has not finished since the upgrade");
+        Some(Unhealthy { cause, is_persistent: now - waiting_since >= REPORT_AFTER })
     }
 }
 

@@ -1,23 +1,30 @@
-//! Chooses between the operator's flags for k3s and the last ones that worked (the good flags). `settings.rs` has
-//! the trial, which decides whether new flags work.
+//! Rolls k3s's flags back when the operator's new ones fail. Three sets of flags are involved:
+//!
+//! - the *wanted* flags, which the operator has configured;
+//! - the *good* flags, which are the last ones that passed a trial (see `settings.rs`);
+//! - the *written* flags, which are in k3s's files: the wanted ones, or the good ones after a rollback.
+//!
+//! The caller keeps the good flags and the last failure on disk, and passes them in. Its callback
+//! `runs_written_flags` says whether the running k3s was started with its files as they are now.
 
 use super::{SettingsSeen, UntestedSettings};
 
 /// A set of the operator's flags.
 pub trait Flags: PartialEq {
-    /// Whether a restart is enough to go back from the other flags to these.
+    /// Whether a restart is enough to roll back from `other` to these flags.
     fn can_replace(&self, other: &Self) -> bool;
 }
 
-/// The flags in k3s's files, as far as this process knows them. The good and the failed ones are on disk.
+/// The flags in k3s's files, and the state of their rollback. This is kept only in memory.
 #[derive(Debug)]
 pub struct WrittenFlags<F> {
     /// `None` until this process has written the files, or found them up to date.
     flags: Option<F>,
     /// Counts the changes of `flags`. Each begins a new trial.
     version: u64,
-    /// Why the operator's flags failed, while the good flags replace them.
+    /// Why the wanted flags failed. It is set for as long as the good flags are written instead.
     failure_cause: Option<String>,
+    /// True from a failure until k3s has been restarted with the good flags, or the rollback is called off.
     runs_failed_flags: bool,
 }
 
@@ -36,18 +43,27 @@ impl<F: Flags> WrittenFlags<F> {
         self.version
     }
 
-    /// Returns the good flags if they must replace `wanted`, because exactly those flags have failed. `failed` is
-    /// the saved failure with its cause. A failure of other flags is out of date, and is ignored.
-    pub fn choose_fallback(&mut self, wanted: &F, good: Option<F>, failed: Option<(F, String)>) -> Option<F> {
-        let good = good.filter(|good| good.can_replace(wanted));
-        let cause = failed.filter(|(flags, _)| flags == wanted).map(|(_, cause)| cause);
-        if good.is_none() || cause.is_none() {
-            self.runs_failed_flags = false;
-            self.failure_cause = None;
-            return None;
+    /// Begins, continues or calls off a rollback, and returns the flags to write instead of `wanted`, if any.
+    /// `last_failure` is the flags that last failed a trial, and the cause.
+    pub fn update_rollback(
+        &mut self,
+        wanted: &F,
+        good: Option<F>,
+        last_failure: Option<(F, String)>,
+    ) -> Option<F> {
+        if let Some((failed_flags, cause)) = last_failure
+            && failed_flags == *wanted
+            && let Some(good) = good
+            && good.can_replace(wanted)
+        {
+            self.failure_cause = Some(cause);
+            return Some(good);
         }
-        self.failure_cause = cause;
-        good
+
+        // The wanted flags have not failed, or there is no way back from them.
+        self.failure_cause = None;
+        self.runs_failed_flags = false;
+        None
     }
 
     pub fn note_written(&mut self, flags: F) {
@@ -62,27 +78,29 @@ impl<F: Flags> WrittenFlags<F> {
         self.runs_failed_flags = true;
     }
 
-    /// `Some` if k3s runs with flags that are not known to work: `Changed` if they can be rolled back, else `First`.
+    /// Whether k3s runs with flags that have not passed a trial yet, and if so, whether they can be rolled back.
     pub fn find_untested(
         &self,
         good: Option<&F>,
-        runs_current_files: impl FnOnce() -> bool,
+        runs_written_flags: impl FnOnce() -> bool,
     ) -> Option<UntestedSettings> {
         let written = self.flags()?;
-        if Some(written) == good || !runs_current_files() {
+        if Some(written) == good || !runs_written_flags() {
             return None;
         }
-        let has_way_back = good.is_some_and(|good| good.can_replace(written));
-        Some(if has_way_back { UntestedSettings::Changed } else { UntestedSettings::First })
+        let can_roll_back = good.is_some_and(|good| good.can_replace(written));
+        Some(if can_roll_back { UntestedSettings::Reversible } else { UntestedSettings::Irreversible })
     }
 
-    /// Reports whether the flags have failed, and clears `runs_failed_flags` once k3s runs with the good flags again.
+    /// Notes the end of a rollback once k3s runs with the good flags again. Then reports the state of the rollback.
     pub fn read(
         &mut self,
-        good: impl FnOnce() -> Option<F>,
-        runs_current_files: impl FnOnce() -> bool,
+        load_good_flags: impl FnOnce() -> Option<F>,
+        runs_written_flags: impl FnOnce() -> bool,
     ) -> SettingsSeen {
-        if self.runs_failed_flags && self.flags == good() && runs_current_files() {
+        let has_rollback_ended =
+            self.runs_failed_flags && self.flags == load_good_flags() && runs_written_flags();
+        if has_rollback_ended {
             self.runs_failed_flags = false;
         }
         SettingsSeen {

@@ -32,7 +32,7 @@ use crate::decide::plan::{Act, Plan, RepairCause};
 use crate::decide::ready::explain_missing_binary;
 use crate::decide::{damage, features, shared_settings, take_over};
 use crate::founding::Certificate;
-use crate::gossip::{Claim, Role};
+use crate::gossip::Role;
 use crate::ledger::Data;
 use crate::types::{Known, Rule, Why};
 
@@ -97,32 +97,43 @@ pub(in crate::decide) fn plan_due_restart(
     if matches!(seen.k3s.binary, Binary::Failed { .. }) {
         plan.why.extend(explain_missing_binary(seen));
     }
+
     // A rollback waits for no turn, because the other machines wait for this one to be healthy.
     if runs_failed_release(seen) && is_release_rollback_staged(seen) {
-        return plan_release_rollback(seen, role, plan);
+        plan_release_rollback(seen, role, plan);
+    } else if is_settings_rollback_staged(seen) {
+        plan.acts.extend(plan_settings_rollback(seen, role));
+    } else {
+        plan_restart_in_turn(seen, role, certificate, plan);
     }
-    if is_settings_rollback_staged(seen) {
-        return plan.acts.extend(plan_settings_rollback(seen, role));
-    }
+}
+
+/// Restarts once some reason has no hold, and the other servers allow it. Reports every reason that is due.
+fn plan_restart_in_turn(seen: &Observed, role: Role, certificate: &Certificate, plan: &mut Plan) {
+    // `list_due` has the holds that keep a machine from requesting the turn. The restart itself must also wait
+    // for unhealthy machines, so admission is asked again.
     let with_admission =
         |due: Due<Act>| Due { hold: due.hold.or_else(|| find_admission_hold(seen, due.operation)), ..due };
-    let due: Vec<Due<Act>> = list_due(seen, role).map(with_admission).collect();
-    let unheld = || due.iter().filter(|due| due.hold.is_none());
-    let server_hold = match unheld().map(|due| due.required_servers).min() {
+    let reasons: Vec<Due<Act>> = list_due(seen, role).map(with_admission).collect();
+    let unheld: Vec<&Due<Act>> = reasons.iter().filter(|due| due.hold.is_none()).collect();
+
+    let server_hold = match unheld.iter().map(|due| due.required_servers).min() {
         Some(required_servers) if role == Role::Server => {
             find_server_hold(seen, certificate, required_servers)
         }
         _ => None,
     };
-    if let Some(first) = unheld().next()
+    if let Some(first) = unheld.first()
         && server_hold.is_none()
     {
         // A restart for another reason must not start a release that is still waiting for something else.
-        let starts_staged_release = unheld().any(|due| due.operation == Operation::UpgradeK3s);
-        // The first reason decides the act. Only expiring certificates, which come first, require fewer servers.
+        let starts_staged_release = unheld.iter().any(|due| due.operation == Operation::UpgradeK3s);
+        // The first reason decides the act. That is safe with the lowest `required_servers` of all reasons, because
+        // only expiring certificates require fewer than all servers, and they come first.
         plan.acts.push(first.act.clone().unwrap_or(Act::Restart { role, next: starts_staged_release }));
     }
-    for due in due {
+
+    for due in reasons {
         let advice = due.hold.or_else(|| server_hold.clone()).unwrap_or(Cow::Borrowed(due.fix));
         plan.why.push(Why::new(due.rule, due.detail, advice));
     }
@@ -149,16 +160,10 @@ fn find_server_hold(
     let Known::Yes(members) = &seen.k3s.members else {
         return Some("waits until etcd lists its members".into());
     };
-    let others = || members.iter().filter(|member| member.node != seen.node.name);
-    let is_healthy = |name: &str| {
-        let serves = |claim: &Claim| {
-            // The claim may be stale, so a failed probe overrides it. The guard probes again anyway.
-            let is_refuted = seen.heal.reach.get(&claim.address).is_some_and(|reach| *reach != Reach::Serves);
-            claim.role == Role::Server && claim.is_ready() && !is_refuted
-        };
-        seen.live_in(certificate).any(|claim| claim.name == name && serves(claim))
-    };
-    let unready_member = others().find(|member| member.learner || !is_healthy(&member.node));
+    let unready_member = members
+        .iter()
+        .filter(|member| member.node != seen.node.name)
+        .find(|member| member.learner || !is_ready_server(seen, certificate, &member.node));
 
     match (required_servers, unready_member) {
         (RequiredServers::All, Some(unready_member)) => {
@@ -181,12 +186,23 @@ fn find_server_hold(
     (!has_turn).then(|| "waits for its turn: one server goes at a time".into())
 }
 
+/// Whether the server `name` claims to be ready. The claim may be stale, so a failed probe overrides it. A server that
+/// has not been probed passes, because the guard probes again before the restart.
+fn is_ready_server(seen: &Observed, certificate: &Certificate, name: &str) -> bool {
+    seen.live_in(certificate).any(|claim| {
+        let has_probe_failed =
+            seen.heal.reach.get(&claim.address).is_some_and(|reach| *reach != Reach::Serves);
+        claim.name == name && claim.role == Role::Server && claim.is_ready() && !has_probe_failed
+    })
+}
+
 /// k3s is Ready with a damaged program, such as `runc`, so pods may not start.
 fn due_for_damaged_program(seen: &Observed, role: Role) -> Option<Due<Act>> {
     if !seen.is_ready(role) {
         return None;
     }
-    let detail = damage::describe(seen.k3s.damage.files.first()?);
+    let damaged_file = seen.k3s.damage.files.first()?;
+    let detail = damage::describe(damaged_file);
     let fix = "Muster moves it aside, and restarts k3s";
     Some(Due {
         operation: Operation::Restart,
@@ -203,21 +219,26 @@ fn due_for_damaged_program(seen: &Observed, role: Role) -> Option<Due<Act>> {
     })
 }
 
+const SECONDS_PER_DAY: i64 = 86_400;
 /// How many seconds before its certificates expire k3s is restarted. Any restart in their last 120 days
 /// renews them, so this gives ordinary restarts a chance and still leaves time for a large cluster.
-pub const RENEW_BEFORE: i64 = 30 * 86_400;
+pub const RENEW_BEFORE: i64 = 30 * SECONDS_PER_DAY;
 /// This close to expiry, a server waits only for a majority without itself, not for every other voter.
-const RENEW_SOON: i64 = 7 * 86_400;
+const RENEW_SOON: i64 = 7 * SECONDS_PER_DAY;
 /// This close to expiry, a server waits only for its turn. A few seconds of outage do less harm than expired
 /// certificates.
-pub(in crate::decide) const RENEW_NOW: i64 = 2 * 86_400;
+pub(in crate::decide) const RENEW_NOW: i64 = 2 * SECONDS_PER_DAY;
 /// Agents are usually created on the same day, so they spread their restarts over this time.
-const RENEWAL_SPREAD: i64 = 5 * 86_400;
+const RENEWAL_SPREAD: i64 = 5 * SECONDS_PER_DAY;
 
 /// The closer the expiry, the fewer conditions the restart waits for.
 fn due_for_expiring_certificates(seen: &Observed, role: Role) -> Option<Due<Act>> {
     let secs_left = *seen.heal.restart.certificate_secs_left.yes()?;
     let spread = if role == Role::Agent { hash_node_id(&seen.node.id) % RENEWAL_SPREAD } else { 0 };
+    if secs_left > RENEW_BEFORE - spread {
+        return None;
+    }
+
     let (operation, required_servers) = if secs_left <= RENEW_NOW {
         (Operation::RenewNow, RequiredServers::Nobody)
     } else if secs_left <= RENEW_SOON {
@@ -225,68 +246,72 @@ fn due_for_expiring_certificates(seen: &Observed, role: Role) -> Option<Due<Act>
     } else {
         (Operation::Restart, RequiredServers::All)
     };
-    (secs_left <= RENEW_BEFORE - spread).then(|| Due {
+    let days_left = secs_left / SECONDS_PER_DAY;
+    let was_restarted_lately = restarted_within(seen.view(), Duration::from_secs(86_400));
+    let wait_a_day = "k3s was restarted for it less than a day ago: another restart follows if that does not renew it; \
+                      muster doctor";
+    Some(Due {
         operation,
         rule: Rule::CertificateRenewal,
-        detail: format!("the first of k3s's certificates on this machine expires in {} days", secs_left / 86_400),
+        detail: format!("the first of k3s's certificates on this machine expires in {days_left} days"),
         fix: "k3s is restarted, which renews them; pods keep running",
-        hold: restarted_within(seen.view(), Duration::from_secs(86_400)).then_some(
-            "k3s was restarted for it less than a day ago: another restart follows if that does not renew it; muster doctor".into(),
-        ),
+        hold: was_restarted_lately.then_some(wait_a_day.into()),
         required_servers,
         act: None,
     })
 }
 
 fn due_for_changed_settings(seen: &Observed, role: Role) -> Option<Due<Act>> {
-    let restart = &seen.heal.restart;
-    // An upgrade waits for the settings, so the operator's order to upgrade also covers this restart.
-    let upgrade_order = seen
-        .record
-        .wanted_upgrade()
-        .filter(|wanted| restart.release.staged.as_ref() == Some(&wanted.release));
-    let stops_api = role == Role::Server && restart_stops_api(voters(seen.own_members()).count());
+    let changed_settings = &seen.heal.restart.changed_settings;
     // If the record of the settings that k3s started with is lost, Muster cannot compare, and may assume a change.
     let is_change_assumed = must_assume_settings_changed(seen.view());
-    if !is_change_assumed && restart.changed_settings.is_empty() {
+    if !is_change_assumed && changed_settings.is_empty() {
         return None;
     }
-    let wait_for_slot = || wait_after_restart(seen.view()).or_else(|| wait_for_agent_slot(seen.view(), role));
-    // Whoever applies a revision agrees to its restart, but not to an outage for a change that is only assumed.
-    let is_needless_outage_possible = is_change_assumed && stops_api;
-    let is_ordered_by_revision = seen.condition.revision.is_restart_ordered && !is_needless_outage_possible;
-    let is_outage_allowed = upgrade_order.is_some_and(|order| order.outage);
-    let hold = if is_change_assumed && restarted_within(seen.view(), Duration::from_secs(3_600)) {
-        Some(
-            "Muster has restarted k3s, and does so again within an hour. Check that the disk can be written"
-                .into(),
-        )
-    } else if is_ordered_by_revision {
-        shared_settings::explain_wait_for_server(seen.view(), role).or_else(wait_for_slot)
-    } else if stops_api && !is_outage_allowed {
-        let by_hand = "to apply them: systemctl restart k3s. The API is down for a few seconds then, so Muster leaves it to you";
-        wait_for_missing_server(seen.view()).or(Some(by_hand.into()))
-    } else if role == Role::Server && upgrade_order.is_none() {
-        wait_for_operator(seen.view()).or_else(wait_for_slot)
+    let detail = if is_change_assumed {
+        "a change waits, and the settings that k3s runs with are unknown".to_owned()
     } else {
-        wait_for_slot()
+        format!("k3s was started before these settings were changed: {}", changed_settings.join(", "))
     };
     Some(Due {
         operation: Operation::Restart,
         rule: Rule::K3sSettingsChanged,
-        detail: if is_change_assumed {
-            "a change waits, and the settings that k3s runs with are unknown".to_owned()
-        } else {
-            format!(
-                "k3s was started before these settings were changed: {}",
-                restart.changed_settings.join(", ")
-            )
-        },
+        detail,
         fix: "k3s is restarted, which applies them; pods keep running",
-        hold,
+        hold: find_settings_hold(seen, role, is_change_assumed),
         required_servers: RequiredServers::All,
         act: None,
     })
+}
+
+/// What a restart for changed settings waits for. That depends on whether the operator has ordered a restart.
+fn find_settings_hold(seen: &Observed, role: Role, is_change_assumed: bool) -> Option<Cow<'static, str>> {
+    if is_change_assumed && restarted_within(seen.view(), Duration::from_secs(3_600)) {
+        let advice =
+            "Muster has restarted k3s, and does so again within an hour. Check that the disk can be written";
+        return Some(advice.into());
+    }
+    let stops_api = role == Role::Server && restart_stops_api(voters(seen.own_members()).count());
+    let wait_for_slot = || wait_after_restart(seen.view()).or_else(|| wait_for_agent_slot(seen.view(), role));
+
+    // Whoever applies a revision agrees to its restart, but not to an outage for a change that is only assumed.
+    let is_needless_outage_possible = is_change_assumed && stops_api;
+    if seen.condition.revision.is_restart_ordered && !is_needless_outage_possible {
+        return shared_settings::explain_wait_for_server(seen.view(), role).or_else(wait_for_slot);
+    }
+
+    // An upgrade waits for the settings, so the operator's order to upgrade also covers this restart.
+    let staged_release = seen.heal.restart.release.staged.as_ref();
+    let upgrade_order = seen.record.wanted_upgrade().filter(|order| Some(&order.release) == staged_release);
+    let is_outage_allowed = upgrade_order.is_some_and(|order| order.outage);
+    if stops_api && !is_outage_allowed {
+        let by_hand = "to apply them: systemctl restart k3s. The API is down for a few seconds then, so Muster leaves it to you";
+        return wait_for_missing_server(seen.view()).or(Some(by_hand.into()));
+    }
+    if role == Role::Server && upgrade_order.is_none() {
+        return wait_for_operator(seen.view()).or_else(wait_for_slot);
+    }
+    wait_for_slot()
 }
 
 #[cfg(test)]

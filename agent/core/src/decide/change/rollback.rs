@@ -50,29 +50,32 @@ pub(in crate::decide) fn judge_release_trial(case: &Case<'_>) -> Option<RuleResu
     let Case { seen, certificate, .. } = *case;
     let release = seen.heal.restart.release.running.as_ref()?;
     let last_good = seen.record.ran.as_ref()?;
-    let elapsed = seen.age(seen.heal.since.release_on_trial?);
+    let trial_started_at = seen.heal.since.release_on_trial?;
     if runs_failed_release(seen) {
         return None;
     }
-    let symptom =
-        seen.heal.restart.health.unhealthy.as_ref().map_or("k3s is not ready", |unhealthy| &unhealthy.cause);
+
+    let unhealthy = seen.heal.restart.health.unhealthy.as_ref();
+    let symptom = unhealthy.map_or("k3s is not ready", |unhealthy| &unhealthy.cause);
     let (limit, cause) = limit_and_cause(seen.view(), symptom);
-    let has_time_left = elapsed < limit;
-    let limit = limit.as_secs();
-    if has_time_left {
+    let limit_secs = limit.as_secs();
+    let elapsed = seen.age(trial_started_at);
+    if elapsed < limit {
+        let elapsed_secs = elapsed.as_secs();
         let detail =
-            format!("k3s has {limit} s to work with {release}, of which {} have passed", elapsed.as_secs());
+            format!("k3s has {limit_secs} s to work with {release}, of which {elapsed_secs} have passed");
         let next = format!("only if it does not work by then, this machine goes back to {last_good}");
         return RuleResult::note(Why::new(Rule::K3sUpgrade, detail, next));
     }
+
     let request_number = find_upgrade_request(&seen.record, &seen.peers).map_or(0, |wanted| wanted.number);
     let cluster = certificate.cluster_id.clone();
     let halted = Some(Upgrade { cause: cause.clone(), ..Upgrade::new(request_number, release, cluster) });
-    let next = Record { halted, ..Record::clone(&seen.record) };
-    let detail = format!("{release} did not work within {limit} s: {cause}");
+    let record = Record { halted, ..Record::clone(&seen.record) };
+    let detail = format!("{release} did not work within {limit_secs} s: {cause}");
     let why =
         Why::new(Rule::K3sUpgradeHalted, detail, format!("{last_good} is put back where etcd allows it"));
-    RuleResult::plan(commits(Phase::Degraded, why, next))
+    RuleResult::plan(commits(Phase::Degraded, why, record))
 }
 
 /// Restarts a k3s that has failed its trial, once another binary is in place.

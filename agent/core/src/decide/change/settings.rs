@@ -23,9 +23,10 @@ pub const PROVEN_AFTER: Duration = Duration::from_secs(60);
 /// The kind of settings that k3s runs with, while they are not known to work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UntestedSettings {
-    /// There are no earlier settings to roll back to, so these cannot fail, and pass at the first healthy moment.
-    First,
-    Changed,
+    /// There are no earlier settings to roll back to. So these never fail, and pass at the first healthy moment.
+    Irreversible,
+    /// If these fail, the machine rolls back to the last settings that worked.
+    Reversible,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,41 +59,41 @@ impl SettingsTrial {
         restart: &RestartSeen,
         untested: Option<UntestedSettings>,
     ) -> Option<SettingsVerdict> {
-        if self.should_retry_after_faulty_release(seen, restart) {
-            return Some(SettingsVerdict::Retry);
-        }
-        if untested.is_none() || !can_run_trial(seen) {
-            (self.began, self.healthy_since) = (None, None);
-            return None;
-        }
         let unhealthy = restart.health.unhealthy.as_ref();
-        if untested == Some(UntestedSettings::First) {
-            return unhealthy.is_none().then_some(SettingsVerdict::Good);
-        }
-        let elapsed = seen.age(*self.began.get_or_insert(seen.now));
-        let Some(unhealthy) = unhealthy else {
-            let healthy_for = seen.age(*self.healthy_since.get_or_insert(seen.now));
-            return (healthy_for >= PROVEN_AFTER).then_some(SettingsVerdict::Good);
-        };
-        self.healthy_since = None;
-        let (limit, cause) = limit_and_cause(seen.view(), &unhealthy.cause);
-        (elapsed >= limit).then_some(SettingsVerdict::Failed(cause))
-    }
-
-    /// Remembers a faulty release, and returns true once the machine is healthy with another release.
-    fn should_retry_after_faulty_release(&mut self, seen: &Observed, restart: &RestartSeen) -> bool {
-        // An upgrade of k3s is halted when its release has failed a trial.
-        let faulty_release =
-            find_own_halted_upgrade(&seen.record, &seen.peers).map(|upgrade| &upgrade.release);
-        let runs_faulty_release =
-            faulty_release.is_some() && faulty_release == restart.release.running.as_ref();
+        let runs_faulty_release = is_running_release_faulty(seen, restart);
         if restart.settings.failure_cause.is_none() {
             self.ran_faulty_release = false;
         } else if runs_faulty_release {
             self.ran_faulty_release = true;
         }
-        self.ran_faulty_release && !runs_faulty_release && restart.health.unhealthy.is_none()
+        if self.ran_faulty_release && !runs_faulty_release && unhealthy.is_none() {
+            return Some(SettingsVerdict::Retry);
+        }
+
+        if untested.is_none() || !can_run_trial(seen) {
+            self.began = None;
+            self.healthy_since = None;
+            return None;
+        }
+        if untested == Some(UntestedSettings::Irreversible) {
+            return unhealthy.is_none().then_some(SettingsVerdict::Good);
+        }
+
+        let began = *self.began.get_or_insert(seen.now);
+        let Some(unhealthy) = unhealthy else {
+            let healthy_since = *self.healthy_since.get_or_insert(seen.now);
+            return (seen.age(healthy_since) >= PROVEN_AFTER).then_some(SettingsVerdict::Good);
+        };
+        self.healthy_since = None;
+        let (limit, cause) = limit_and_cause(seen.view(), &unhealthy.cause);
+        (seen.age(began) >= limit).then_some(SettingsVerdict::Failed(cause))
     }
+}
+
+/// Whether the running release of k3s has failed its own trial here, which has halted the upgrade to it.
+fn is_running_release_faulty(seen: &Observed, restart: &RestartSeen) -> bool {
+    let halted = find_own_halted_upgrade(&seen.record, &seen.peers);
+    halted.is_some_and(|upgrade| Some(&upgrade.release) == restart.release.running.as_ref())
 }
 
 /// Whether a failure could be blamed on the settings: k3s has worked here before, and nothing else keeps it down.
@@ -116,7 +117,8 @@ pub(in crate::decide) fn report_settings_trial(case: &Case<'_>) -> Option<RuleRe
     if is_healthy {
         return None;
     }
-    let elapsed = case.seen.age(settings.trial_started_at?).as_secs();
+    let started_at = settings.trial_started_at?;
+    let elapsed = case.seen.age(started_at).as_secs();
     let limit = READY_WITHIN.as_secs();
     let detail = format!(
         "k3s has at most {limit} s to work with its changed settings, of which {elapsed} have passed"
@@ -155,10 +157,13 @@ pub fn must_assume_settings_changed(seen: View<'_>) -> bool {
 
 /// Gossips this server as unhealthy during the trial, so that the next server waits before it gets the same settings.
 pub(super) fn trial_claim(seen: &Observed) -> Option<Unhealthy> {
-    let elapsed = seen.age(seen.heal.restart.settings.trial_started_at?);
-    let cause = "k3s must work for a minute with its changed settings";
-    (elapsed < READY_WITHIN + PROVEN_AFTER)
-        .then(|| Unhealthy { cause: cause.to_owned(), is_persistent: false })
+    let started_at = seen.heal.restart.settings.trial_started_at?;
+    // The claim ends by itself, so that a verdict that cannot be saved does not block the other servers forever.
+    if seen.age(started_at) >= READY_WITHIN + PROVEN_AFTER {
+        return None;
+    }
+    let cause = "k3s must work for a minute with its changed settings".to_owned();
+    Some(Unhealthy { cause, is_persistent: false })
 }
 
 /// Gossips this machine as unhealthy after a rollback, because the next machine would fail in the same way.
@@ -211,14 +216,14 @@ mod tests {
     #[test]
     fn settings_are_good_after_a_minute_without_a_fault() {
         let steps = [(0, true), (40, false), (50, true), (109, true), (110, true)];
-        assert_eq!(verdict(member(), UntestedSettings::Changed, &steps), Some(SettingsVerdict::Good));
+        assert_eq!(verdict(member(), UntestedSettings::Reversible, &steps), Some(SettingsVerdict::Good));
     }
 
     #[test]
     fn settings_fail_after_five_minutes_in_spite_of_good_moments() {
         let steps = [(0, false), (200, true), (210, false), (299, false), (300, false)];
         assert_eq!(
-            verdict(member(), UntestedSettings::Changed, &steps),
+            verdict(member(), UntestedSettings::Reversible, &steps),
             Some(SettingsVerdict::Failed("no DNS".into()))
         );
     }
@@ -227,7 +232,7 @@ mod tests {
     fn an_argument_that_k3s_refuses_fails_sooner() {
         let mut seen = member();
         seen.k3s.faults.push(K3sFault::Logged(Rule::K3sComponentArgument, "unknown flag".into()));
-        let failed = verdict(seen, UntestedSettings::Changed, &[(0, false), (29, false), (30, false)]);
+        let failed = verdict(seen, UntestedSettings::Reversible, &[(0, false), (29, false), (30, false)]);
         assert!(matches!(failed, Some(SettingsVerdict::Failed(cause)) if cause.contains("unknown flag")));
     }
 
@@ -237,7 +242,7 @@ mod tests {
         stopped.k3s.stopped_by_hand = true;
         view(&mut alone).peers.clear();
         for seen in [stopped, alone] {
-            assert_eq!(verdict(seen, UntestedSettings::Changed, &[(0, false), (900, false)]), None);
+            assert_eq!(verdict(seen, UntestedSettings::Reversible, &[(0, false), (900, false)]), None);
         }
     }
 
@@ -276,7 +281,7 @@ mod tests {
     #[test]
     fn the_first_settings_never_fail() {
         let steps = [(0, false), (900, false), (901, true)];
-        assert_eq!(verdict(member(), UntestedSettings::First, &steps), Some(SettingsVerdict::Good));
+        assert_eq!(verdict(member(), UntestedSettings::Irreversible, &steps), Some(SettingsVerdict::Good));
     }
 
     #[test]

@@ -13,6 +13,7 @@ use std::time::Duration;
 use super::helm_jobs::{self, HelmJobs, Releases};
 use crate::decide::heal::{HealSeen, Order};
 use crate::decide::observed::Observed;
+use crate::decide::release::explain_halt_on_agent;
 use crate::feature::PodResult;
 use crate::gossip::{AgentsWait, Claim, Role, Unhealthy};
 use crate::k3s::step::Release;
@@ -56,14 +57,22 @@ struct K3sStart {
     restarted_by_muster_at: Option<Instant>,
 }
 
+/// Why the checks fail, and since when they have failed without a break.
+#[derive(Debug)]
+struct Fault {
+    cause: String,
+    since: Instant,
+}
+
 /// The state kept between checks.
 #[derive(Debug, Default)]
 pub struct Trial {
+    /// The start of k3s that is on trial, or has passed it.
     start: K3sStart,
     ready_at: Option<Instant>,
-    /// Whether that start has another release or other settings than the last one that passed.
+    /// Whether k3s has another release or other settings than at the last start that passed.
     is_changed: bool,
-    /// Whether that start was already ready when Muster started.
+    /// Whether k3s was already ready when Muster started.
     predates_muster: bool,
     has_observed: bool,
     /// Whether this trial follows a planned restart, and not a crash or a manual start.
@@ -71,12 +80,11 @@ pub struct Trial {
     passed: bool,
     checked_at: Option<Instant>,
     good_since: Option<Instant>,
-    /// Why the checks fail, and since when.
-    fault: Option<(String, Instant)>,
-    /// When each workload that ran before went down.
+    fault: Option<Fault>,
+    /// Since when each workload that does not run has been down, whether or not it ever ran.
     down_since: BTreeMap<String, Instant>,
-    /// Like `down_since`, but also for the workloads that never ran.
-    idle_since: BTreeMap<String, Instant>,
+    /// The same for only those workloads that ran before.
+    stopped_since: BTreeMap<String, Instant>,
     pods: PodResult,
     helm_jobs: HelmJobs,
 }
@@ -92,6 +100,8 @@ impl Trial {
         let is_node_stale = is_new_release
             && kubelet_release.and_then(Release::parse) != running_release.and_then(Release::parse);
         let is_ready = matches!(seen.record.data, Data::Member { role, .. } if seen.is_ready(role));
+
+        // `track_start` may reset the trial, so what is needed from before it is read first.
         let was_changed = self.is_changed;
         let is_first_observation = !self.has_observed;
         let start = K3sStart {
@@ -99,12 +109,19 @@ impl Trial {
             restarted_by_muster_at: heal.restart.restarted_at,
         };
         self.track_start(seen.now, start, is_ready && !is_node_stale);
-        self.predates_muster |= is_first_observation && self.ready_at.is_some();
         self.has_observed = true;
+        if is_first_observation && self.ready_at.is_some() {
+            self.predates_muster = true;
+        }
+
+        // The restart empties `changed_settings`, so a change is remembered until its trial has passed.
         let is_change_unproven = was_changed && !self.passed;
         self.is_changed = is_new_release || !heal.restart.changed_settings.is_empty() || is_change_unproven;
         let is_planned_start = is_new_release || heal.own.order == Some(Order::Reboot);
-        self.in_turn |= !self.passed && is_planned_start;
+        if is_planned_start && !self.passed {
+            self.in_turn = true;
+        }
+
         self.pods.clone_from(&seen.condition.pods);
         self.helm_jobs.releases = Releases {
             running: running_release.map(str::to_owned),
@@ -135,90 +152,141 @@ impl Trial {
     /// Records a check. `saved` lists the workloads that ran before; if it is unreadable, all are assumed to have.
     /// Returns the new list if it must be saved.
     pub fn record_check(&mut self, check: Check, saved: Known<BTreeSet<String>>) -> Option<BTreeSet<String>> {
+        let saved = match saved {
+            Known::Yes(saved) => Some(saved),
+            Known::Absent => Some(BTreeSet::new()),
+            Known::Unknown(_) => None,
+        };
         let all_workloads = || check.workloads.iter().flat_map(BTreeMap::keys).cloned().collect();
-        let saved = saved.into_result().ok().map(Option::unwrap_or_default);
         let mut ran_before = saved.clone().unwrap_or_else(all_workloads);
-        let was_read = check.workloads.is_ok();
+        let were_workloads_read = check.workloads.is_ok();
         self.record(check, &mut ran_before);
-        (self.passed && was_read && saved.as_ref() != Some(&ran_before)).then_some(ran_before)
+
+        let must_save = self.passed && were_workloads_read && saved.as_ref() != Some(&ran_before);
+        must_save.then_some(ran_before)
     }
 
     /// Applies a check. `ran_before` lists workloads, and is updated once the trial has passed.
     fn record(&mut self, check: Check, ran_before: &mut BTreeSet<String>) {
         let now = check.began;
+        // A check from before k3s was ready says nothing about this start.
         if self.ready_at.is_none_or(|ready_at| now < ready_at) {
             return;
         }
         self.checked_at = Some(now);
-        let (jobs, workloads): (BTreeMap<_, _>, _) = match check.workloads {
+
+        let (jobs, workloads): (BTreeMap<_, _>, BTreeMap<_, _>) = match check.workloads {
             Ok(found) => found.into_iter().partition(|(name, _)| name.starts_with(helm_jobs::PREFIX)),
-            Err(unread) => return self.fail(unread.cause.into_owned(), now),
+            Err(unread) => {
+                self.note_fault(unread.cause.into_owned(), now);
+                return;
+            }
         };
-        let with_start_time = |name: &String, earlier: &BTreeMap<String, Instant>| {
-            (name.clone(), *earlier.get(name).unwrap_or(&now))
-        };
-        let idle = workloads.iter().filter(|(_, is_running)| !**is_running).map(|(name, _)| name);
-        self.idle_since = idle.map(|name| with_start_time(name, &self.idle_since)).collect();
-        // A workload that no longer exists was removed on purpose, so it does not count as down.
-        let down = ran_before.iter().filter(|name| workloads.get(*name) == Some(&false));
-        self.down_since = down.map(|name| with_start_time(name, &self.down_since)).collect();
-        if !self.passed
-            && let Some(name) = self.down_since.keys().next()
-        {
-            return self.fail(format!("{name} ran before k3s was restarted, and does not run now"), now);
+        self.track_down_workloads(now, &workloads, ran_before);
+        if let Some(cause) = self.find_regression(ran_before) {
+            self.note_fault(cause, now);
+            return;
         }
-        // A failed pod test counts only after a change or a planned restart. Otherwise it would block the restarts
-        // of other machines, which its fix may need.
-        let ran_pods = ran_before.contains(TEST_POD);
-        let is_trial_of_planned_start = !self.passed && (self.is_changed || self.in_turn);
-        if let PodResult::Failed(cause) = &self.pods
-            && ran_pods
-            && is_trial_of_planned_start
-        {
-            return self.fail(format!("its pod test has failed since k3s was restarted: {cause}"), now);
-        }
+
         self.fault = None;
         let good_since = *self.good_since.get_or_insert(now);
-        let awaits_nothing = self.predates_muster || ran_before.iter().all(|name| name == TEST_POD);
-        let settling_time =
-            if awaits_nothing && !self.is_changed { SHORTEST_SETTLING } else { SETTLING_TIME };
-        self.passed |= now - good_since >= settling_time && self.pods != PodResult::Pending;
+        if now - good_since >= self.settling_time(ran_before) && self.pods != PodResult::Pending {
+            self.passed = true;
+        }
         if self.passed {
             self.in_turn = false;
-            self.down_since.retain(|_, since| now - *since < FORGET_AFTER);
-            // Rebuild the list for the next trial, from the workloads, the Helm jobs and the pod test.
-            let jobs = self.helm_jobs.record(now, jobs, ran_before);
-            let has_run_lately =
-                |(name, is_running): &(String, bool)| *is_running || self.down_since.contains_key(name);
-            *ran_before =
-                workloads.into_iter().filter(has_run_lately).map(|(name, _)| name).chain(jobs).collect();
+            self.stopped_since.retain(|_, since| now - *since < FORGET_AFTER);
+            let job_entries = self.helm_jobs.record(now, jobs, ran_before);
+            *ran_before = self.list_what_has_run(workloads, ran_before);
+            ran_before.extend(job_entries);
+        }
+    }
 
-            let runs_pods = match self.pods {
-                PodResult::Passed => true,
-                PodResult::Failed(_) => false,
-                PodResult::Skipped | PodResult::Pending => ran_pods,
-            };
-            if runs_pods {
-                ran_before.insert(TEST_POD.to_owned());
+    /// A workload that no longer exists was removed on purpose, so it does not count as down.
+    fn track_down_workloads(
+        &mut self,
+        now: Instant,
+        workloads: &BTreeMap<String, bool>,
+        ran_before: &BTreeSet<String>,
+    ) {
+        let is_down = |name: &String| workloads.get(name) == Some(&false);
+        self.down_since.retain(|name, _| is_down(name));
+        self.stopped_since.retain(|name, _| is_down(name) && ran_before.contains(name));
+
+        for name in workloads.keys().filter(|name| is_down(name)) {
+            self.down_since.entry(name.clone()).or_insert(now);
+            if ran_before.contains(name) {
+                self.stopped_since.entry(name.clone()).or_insert(now);
             }
         }
     }
 
-    fn fail(&mut self, cause: String, now: Instant) {
+    /// During the trial, describes something that worked before k3s was restarted, and does not now.
+    fn find_regression(&self, ran_before: &BTreeSet<String>) -> Option<String> {
+        if self.passed {
+            return None;
+        }
+        if let Some(name) = self.stopped_since.keys().next() {
+            return Some(format!("{name} ran before k3s was restarted, and does not run now"));
+        }
+        // A failed pod test counts only after a change or a planned restart. Otherwise it would block the restarts
+        // of other machines, which its fix may need.
+        if let PodResult::Failed(cause) = &self.pods
+            && ran_before.contains(TEST_POD)
+            && (self.is_changed || self.in_turn)
+        {
+            return Some(format!("its pod test has failed since k3s was restarted: {cause}"));
+        }
+        None
+    }
+
+    fn settling_time(&self, ran_before: &BTreeSet<String>) -> Duration {
+        let awaits_no_workload = self.predates_muster || ran_before.iter().all(|name| name == TEST_POD);
+        if awaits_no_workload && !self.is_changed { SHORTEST_SETTLING } else { SETTLING_TIME }
+    }
+
+    /// What the next trial must see run again: the workloads that run or have only just stopped, and the test pod.
+    fn list_what_has_run(
+        &self,
+        workloads: BTreeMap<String, bool>,
+        ran_before: &BTreeSet<String>,
+    ) -> BTreeSet<String> {
+        let mut has_run = BTreeSet::new();
+        for (name, is_running) in workloads {
+            if is_running || self.stopped_since.contains_key(&name) {
+                has_run.insert(name);
+            }
+        }
+        let has_test_pod_run = match self.pods {
+            PodResult::Passed => true,
+            PodResult::Failed(_) => false,
+            PodResult::Skipped | PodResult::Pending => ran_before.contains(TEST_POD),
+        };
+        if has_test_pod_run {
+            has_run.insert(TEST_POD.to_owned());
+        }
+        has_run
+    }
+
+    fn note_fault(&mut self, cause: String, now: Instant) {
+        let since = self.fault.as_ref().map_or(now, |fault| fault.since);
+        self.fault = Some(Fault { cause, since });
         self.good_since = None;
-        self.fault = Some((cause, self.fault.as_ref().map_or(now, |(_, since)| *since)));
     }
 
     pub fn health(&self, now: Instant) -> MachineHealth {
-        let has_failed_for = |time| self.fault.as_ref().is_some_and(|(_, since)| now - *since >= time);
-        let unhealthy = (!self.passed || has_failed_for(READ_GRACE)).then(|| {
-            let default_cause =
-                if self.ready_at.is_some() { "k3s has just started" } else { "k3s is not ready" };
-            let cause = self.fault.as_ref().map_or(default_cause, |(cause, _)| cause).to_owned();
-            Unhealthy { cause, is_persistent: has_failed_for(REPORT_AFTER) }
-        });
-        let stopped = if self.passed { self.down_since.keys().next().cloned() } else { None };
-        let broken = self.idle_since.iter().filter(|(_, since)| now - **since >= BROKEN_AFTER);
+        let has_failed_for = |time| self.fault.as_ref().is_some_and(|fault| now - fault.since >= time);
+        let is_unhealthy = !self.passed || has_failed_for(READ_GRACE);
+        let cause = match &self.fault {
+            Some(fault) => fault.cause.as_str(),
+            None if self.ready_at.is_some() => "k3s has just started",
+            None => "k3s is not ready",
+        };
+        let unhealthy = is_unhealthy
+            .then(|| Unhealthy { cause: cause.to_owned(), is_persistent: has_failed_for(REPORT_AFTER) });
+
+        let stopped = if self.passed { self.stopped_since.keys().next().cloned() } else { None };
+        let broken = self.down_since.iter().filter(|(_, since)| now - **since >= BROKEN_AFTER);
         MachineHealth {
             unhealthy,
             is_trial_after_turn: self.in_turn,
@@ -251,24 +319,29 @@ pub fn agents_wait_claim(seen: &Observed) -> Option<AgentsWait> {
         return None;
     }
     let certificate = seen.record.certificate.as_ref()?;
-    let number = seen.record.wanted_upgrade_number();
+    let latest_request = seen.record.wanted_upgrade_number();
     let running_release = seen.heal.restart.release.running.as_ref();
     let has_halted = |claim: &Claim| {
         let halted = claim.restart.halted.as_ref();
-        halted.is_some_and(|halted| halted.number >= number && Some(&halted.release) == running_release)
+        halted
+            .is_some_and(|halted| halted.number >= latest_request && Some(&halted.release) == running_release)
     };
     let agents = || seen.live_in(certificate).filter(|claim| claim.role == Role::Agent);
-    let failed = agents()
-        .find(|claim| has_halted(claim))
-        .or_else(|| agents().find(|claim| claim.restart.unhealthy.is_some()));
+
+    if let Some(agent) = agents().find(|claim| has_halted(claim)) {
+        return Some(AgentsWait { name: agent.name.clone(), halted: true, first: false });
+    }
+    if let Some(agent) = agents().find(|claim| claim.restart.unhealthy.is_some()) {
+        return Some(AgentsWait { name: agent.name.clone(), halted: false, first: false });
+    }
+
     let is_release_untried =
-        || running_release.is_some() && agents().all(|claim| claim.k3s_version.as_ref() != running_release);
-    let awaited = match failed {
-        Some(claim) => claim,
-        None if is_release_untried() => agents().find(|claim| claim.ready == Some(true))?,
-        None => return None,
-    };
-    Some(AgentsWait { name: awaited.name.clone(), halted: has_halted(awaited), first: failed.is_none() })
+        running_release.is_some() && agents().all(|claim| claim.k3s_version.as_ref() != running_release);
+    if !is_release_untried {
+        return None;
+    }
+    let agent = agents().find(|claim| claim.ready == Some(true))?;
+    Some(AgentsWait { name: agent.name.clone(), halted: false, first: true })
 }
 
 /// The unhealthy machines by name, this one first.
@@ -280,19 +353,23 @@ pub(in crate::decide) fn list_unhealthy(seen: &Observed) -> impl Iterator<Item =
 }
 
 /// The faults that have lasted, and an upgrade that an agent has stopped.
-pub(super) fn report_lasting_faults(seen: &Observed) -> impl Iterator<Item = Why> {
+pub(super) fn report_lasting_faults(seen: &Observed) -> Vec<Why> {
     const MOST_REPORTED: usize = 7;
     let lasting = list_unhealthy(seen).filter(|(_, unhealthy)| unhealthy.is_persistent).take(MOST_REPORTED);
-    let faults = lasting.map(|(name, unhealthy)| {
+    let mut reports = Vec::new();
+    for (name, unhealthy) in lasting {
+        let detail = format!("{name} is unhealthy: {}", brief(&unhealthy.cause));
         let next = "planned restarts of other machines wait. Do not restart them yourself. See docs/maintenance.md#after-a-restart";
-        Why::new(Rule::MachineUnwell, format!("{name} is unhealthy: {}", brief(&unhealthy.cause)), next).about(name)
-    });
-    let halted =
-        agents_wait_claim(seen).filter(|agent| agent.halted).zip(seen.heal.restart.release.running.as_ref());
-    faults.chain(
-        halted
-            .map(|(agent, release)| crate::decide::release::explain_halt_on_agent(&agent.name, release, "")),
-    )
+        reports.push(Why::new(Rule::MachineUnwell, detail, next).about(name));
+    }
+    if let Some(agent) = agents_wait_claim(seen)
+        && agent.halted
+        && let Some(release) = &seen.heal.restart.release.running
+    {
+        let no_cause = "";
+        reports.push(explain_halt_on_agent(&agent.name, release, no_cause));
+    }
+    reports
 }
 
 #[cfg(test)]

@@ -12,26 +12,30 @@ use crate::types::{Datastore, NodeId, Upgrade};
 
 /// Why k3s would not start again with the current files.
 pub(in crate::decide) fn find_restart_blocker(seen: &Observed) -> Option<Cow<'static, str>> {
-    let hazard = seen.heal.restart.hazards.first().map(|hazard| hazard.rule());
-    let hazard =
-        hazard.map(|rule| format!("waits until {rule} is settled: k3s would not start again").into());
-    let unreadable = seen.heal.restart.settings.unreadable.as_ref();
-    let unreadable = unreadable.map(|file| format!("waits until {} can be read", file.what).into());
-    unreadable.or(hazard).or_else(|| find_failure_elsewhere(seen))
+    let restart = &seen.heal.restart;
+    if let Some(file) = &restart.settings.unreadable {
+        return Some(format!("waits until {} can be read", file.what).into());
+    }
+    if let Some(hazard) = restart.hazards.first() {
+        return Some(format!("waits until {} is settled: k3s would not start again", hazard.rule()).into());
+    }
+    find_failure_elsewhere(seen)
 }
 
 /// Blocks the restart if the staged (downloaded) release has failed on another server, which gossips it as `halted`.
 fn find_failure_elsewhere(seen: &Observed) -> Option<Cow<'static, str>> {
-    let next = seen.heal.restart.release.staged.as_ref()?;
+    let staged = seen.heal.restart.release.staged.as_ref()?;
     // A failure counts only if it happened under the operator's latest request for an upgrade.
     let latest_request = seen.record.wanted_upgrade_number();
-    let is_this_upgrade = |halted: &Upgrade| halted.release == *next && halted.number >= latest_request;
-    let server =
-        &seen.other_servers().find(|claim| claim.restart.halted.as_ref().is_some_and(is_this_upgrade))?.name;
-    Some(
-        format!("waits: {server} did not work with {next}. When that is settled: muster upgrade k3s {next}")
-            .into(),
-    )
+    let is_this_upgrade = |halted: &Upgrade| halted.release == *staged && halted.number >= latest_request;
+    let failed_server =
+        seen.other_servers().find(|claim| claim.restart.halted.as_ref().is_some_and(is_this_upgrade))?;
+
+    let name = &failed_server.name;
+    let message = format!(
+        "waits: {name} did not work with {staged}. When that is settled: muster upgrade k3s {staged}"
+    );
+    Some(message.into())
 }
 
 /// Waits while an etcd member is a learner or not ready, or while the cluster has two servers and wants more.
@@ -46,12 +50,13 @@ pub fn wait_for_missing_server(seen: View<'_>) -> Option<Cow<'static, str>> {
         return Some(format!("waits until {} votes and is ready", away.node).into());
     }
     let wanted = seen.restart.wanted_servers;
-    (members.len() == 2 && wanted > 2).then(|| {
-        format!(
+    if members.len() == 2 && wanted > 2 {
+        let message = format!(
             "waits for a third server: the cluster has 2 of {wanted}, and the API would be down meanwhile"
-        )
-        .into()
-    })
+        );
+        return Some(message.into());
+    }
+    None
 }
 
 /// How long a restart waits for a third server.
@@ -79,12 +84,16 @@ const OPERATOR_GRACE: Duration = Duration::from_secs(300);
 
 /// Waits after k3s's files have changed. The operator may be restarting another server, and two would then be down.
 pub fn wait_for_operator(seen: View<'_>) -> Option<Cow<'static, str>> {
-    let left = OPERATOR_GRACE.checked_sub(seen.age(seen.restart.files_changed_at?))?;
-    let text = format!(
+    let changed_at = seen.restart.files_changed_at?;
+    let time_left = OPERATOR_GRACE.saturating_sub(seen.age(changed_at));
+    if time_left.is_zero() {
+        return None;
+    }
+    let message = format!(
         "k3s is restarted for it in {} s, one machine at a time, unless you restart it first",
-        left.as_secs()
+        time_left.as_secs()
     );
-    (!left.is_zero()).then(|| text.into())
+    Some(message.into())
 }
 
 /// Waits after a restart, because the facts may still be those from before it, and would ask for another.
@@ -110,13 +119,17 @@ pub(super) fn hash_node_id(id: &NodeId) -> i64 {
 /// Makes an agent wait for its recurring time slot, so that agents do not all restart at once. They need no Lease,
 /// because no quorum depends on them. There are at most as many slots as agents, so a small cluster waits little.
 pub fn wait_for_agent_slot(seen: View<'_>, role: Role) -> Option<Cow<'static, str>> {
-    let others = seen.live().filter(|claim| claim.role == Role::Agent).count();
-    let slots = i64::try_from((others + 1).min(MAX_SLOTS)).unwrap_or(1);
+    if role != Role::Agent {
+        return None;
+    }
+    let other_agents = seen.live().filter(|claim| claim.role == Role::Agent).count();
+    let slots = i64::try_from((other_agents + 1).min(MAX_SLOTS)).unwrap_or(1);
     let current_slot = i64::try_from(seen.now.since_origin().as_secs()).unwrap_or(0) / SLOT_SECONDS;
-    let waits = role == Role::Agent && (current_slot + hash_node_id(&seen.node.id)) % slots != 0;
-    waits.then(|| {
-        format!("agents restart one after the other: this one within {} s", slots * SLOT_SECONDS).into()
-    })
+    let is_own_slot = (current_slot + hash_node_id(&seen.node.id)) % slots == 0;
+    if is_own_slot {
+        return None;
+    }
+    Some(format!("agents restart one after the other: this one within {} s", slots * SLOT_SECONDS).into())
 }
 
 /// The advice for a machine that Muster does not reboot in a cluster of this size.

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::{alone, restore, trust};
 use crate::config::Settings;
-use crate::decide::facts::NodeFacts;
+use crate::decide::facts::{AnnulRequest, NodeFacts};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, commits, waits};
 use crate::decide::precedence::find_server;
@@ -31,6 +31,7 @@ pub use crate::decide::facts::Objectors;
 /// The delay lets a founder that comes back alone learn of the annulment, and give that cluster up.
 const STABLE_VIEW_PERIOD: Duration = Duration::from_secs(15);
 
+/// What is known about another machine that may object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct AnnulPeer {
     id: NodeId,
@@ -55,17 +56,22 @@ impl Objectors {
 
     /// Whether neither this machine nor a live server has data of the cluster in use. Other agents do not count.
     pub fn has_no_live_data_holder(&self) -> bool {
-        !self.own && self.live.is_empty()
+        !self.has_live_data_holder()
+    }
+
+    fn has_live_data_holder(&self) -> bool {
+        self.own || !self.live.is_empty()
     }
 
     /// The command to run if the disks of all silent machines are gone; `None` while a live machine holds the
     /// data.
     pub fn format_annul_command(&self, destroyed: &BTreeSet<String>) -> Option<String> {
-        let names: BTreeSet<&str> = self.silent.iter().chain(destroyed).map(String::as_str).collect();
-        let names: Vec<&str> = names.into_iter().collect();
-        let named =
-            if names.is_empty() { String::new() } else { format!(" --destroyed {}", names.join(",")) };
-        self.has_no_live_data_holder().then(|| format!("muster founding annul{named}"))
+        if self.has_live_data_holder() {
+            return None;
+        }
+        let names: Vec<&str> = self.silent.union(destroyed).map(String::as_str).collect();
+        let flag = if names.is_empty() { String::new() } else { format!(" --destroyed {}", names.join(",")) };
+        Some(format!("muster founding annul{flag}"))
     }
 }
 
@@ -100,27 +106,11 @@ fn has_begun_joining_here(seen: &Observed) -> bool {
 
 /// The objectors to an annulment on this machine. `destroyed` names silent machines that, according to the
 /// operator, will never start with their disks again.
-///
-/// A silent founder is excused if this machine took part in the founding and no machine has begun to join. That is
-/// the case for which annulment exists: only the lost founder can have had data.
 fn find_objectors(seen: &Observed, others: &[AnnulPeer], destroyed: &BTreeSet<String>) -> Objectors {
     let record = &*seen.record;
     let me = &seen.node;
-    let has_own_data_in_use = match &record.data {
-        // A founder is a member from the start, but its data is in use only once it has served.
-        Data::Member { .. } => record.served || founder(record) != Some(&me.id),
-        Data::Recovering { .. } => true,
-        Data::Joining { .. } => seen.k3s.votes() || seen.k3s.ready == Known::Yes(true),
-        // A provisional cluster has no value before it is chosen, and no machine joins it.
-        Data::None | Data::Provisional { .. } | Data::Discarding { .. } => false,
-    };
-    let is_first_server =
-        record.certificate.as_ref().is_some_and(|known| known.first_servers.contains(&me.id));
-    let took_part_in_founding = !record.served && (is_first_server || record.register.accepted.is_some());
-    let has_anyone_begun = has_begun_joining_here(seen)
-        || others.iter().any(|other| other.has_begun_joining && Some(&other.id) != founder(record));
-    let excused_founder = if took_part_in_founding && !has_anyone_begun { founder(record) } else { None };
-    let mut objectors = Objectors { own: has_own_data_in_use, ..Objectors::default() };
+    let excused_founder = find_excused_founder(seen, others);
+    let mut objectors = Objectors { own: has_own_data_in_use(seen), ..Objectors::default() };
     for other in others.iter().filter(|other| other.id != me.id) {
         if other.live {
             if other.holds_data {
@@ -140,6 +130,31 @@ fn find_objectors(seen: &Observed, others: &[AnnulPeer], destroyed: &BTreeSet<St
         }
     }
     objectors
+}
+
+fn has_own_data_in_use(seen: &Observed) -> bool {
+    let record = &*seen.record;
+    let me = &seen.node;
+    match &record.data {
+        // A founder is a member from the start, but its data is in use only once it has served.
+        Data::Member { .. } => record.served || founder(record) != Some(&me.id),
+        Data::Recovering { .. } => true,
+        Data::Joining { .. } => seen.k3s.votes() || seen.k3s.ready == Known::Yes(true),
+        // A provisional cluster has no value before it is chosen, and no machine joins it.
+        Data::None | Data::Provisional { .. } | Data::Discarding { .. } => false,
+    }
+}
+
+/// A silent founder does not object if this machine took part in the founding and no machine has begun to join. That
+/// is the case for which annulment exists: only the lost founder can have had data.
+fn find_excused_founder<'a>(seen: &'a Observed, others: &[AnnulPeer]) -> Option<&'a NodeId> {
+    let record = &*seen.record;
+    let is_first_server =
+        record.certificate.as_ref().is_some_and(|known| known.first_servers.contains(&seen.node.id));
+    let took_part_in_founding = !record.served && (is_first_server || record.register.accepted.is_some());
+    let has_anyone_begun = has_begun_joining_here(seen)
+        || others.iter().any(|other| other.has_begun_joining && Some(&other.id) != founder(record));
+    if took_part_in_founding && !has_anyone_begun { founder(record) } else { None }
 }
 
 /// Whether `other` is the founder, last seen under another name or address than the certificate's. That may have been
@@ -171,30 +186,30 @@ fn founder(record: &Record) -> Option<&NodeId> {
 
 /// Machines that are in the ledger but not in gossip. Their state is unknown.
 fn list_remembered_peers(record: &Record, known: &BTreeSet<&NodeId>) -> Vec<AnnulPeer> {
-    let met = record.peers.iter().map(|(id, peer)| (id, peer.name.clone(), Some(peer.address.ip())));
-    let listed = record.certificate.as_ref().map(|certificate| certificate.first_servers.as_slice());
-    let listed = listed.unwrap_or_default().iter().filter(|id| !record.peers.contains_key(id));
-    let listed = listed.map(|id| (id, id.short().to_owned(), None));
-    met.chain(listed)
-        .filter(|(id, _, _)| !known.contains(id))
-        .map(|(id, name, address)| AnnulPeer {
-            id: id.clone(),
-            name,
-            address,
-            live: false,
-            holds_data: false,
-            has_begun_joining: false,
-            may_join: true,
-            agent: false,
-        })
-        .collect()
+    let unknown_peer = |id: &NodeId, name: &str, address: Option<IpAddr>| AnnulPeer {
+        id: id.clone(),
+        name: name.to_owned(),
+        address,
+        live: false,
+        holds_data: false,
+        has_begun_joining: false,
+        may_join: true,
+        agent: false,
+    };
+    let met = record.peers.iter().map(|(id, peer)| unknown_peer(id, &peer.name, Some(peer.address.ip())));
+    let first_servers = record.certificate.iter().flat_map(|certificate| &certificate.first_servers);
+    let never_met = first_servers
+        .filter(|id| !record.peers.contains_key(id))
+        .map(|id| unknown_peer(id, id.short(), None));
+    met.chain(never_met).filter(|peer| !known.contains(&peer.id)).collect()
 }
 
 /// Whether the claim's machine holds data of a cluster of this era or an earlier one.
 fn holds_data(claim: &Claim, era: u64) -> bool {
     // The founder counts as holding data even before its k3s starts.
-    let founder = || claim.certificate.as_ref().is_some_and(|certificate| certificate.founder == claim.owner);
-    knows_cluster_up_to_era(claim, era) && (has_data_in_use(claim) || claim.role == Role::Server && founder())
+    let is_founder = claim.certificate.as_ref().is_some_and(|certificate| certificate.founder == claim.owner);
+    let is_founding_server = is_founder && claim.role == Role::Server;
+    knows_cluster_up_to_era(claim, era) && (has_data_in_use(claim) || is_founding_server)
 }
 
 /// Whether this is a stale claim of the founder, from before it was chosen. A machine that was suspended passes on
@@ -231,70 +246,86 @@ pub fn list_objectors(seen: &Observed) -> Objectors {
 /// The annulment that this machine follows, or why it refuses the one that was requested or received. `None`
 /// if there is no annulment.
 pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<Result<Annulment, Refused>> {
+    if let Some(request) = &seen.annul_request
+        && request.era == seen.record.era
+    {
+        return Some(judge_request(seen, request));
+    }
+    if let Some(annulment) = restore::build_annulment(seen, settings) {
+        return Some(Ok(annulment));
+    }
+    judge_announced(seen, settings)
+}
+
+/// Judges an operator's request on this machine.
+fn judge_request(seen: &Observed, request: &AnnulRequest) -> Result<Annulment, Refused> {
     let record = &seen.record;
-    if let Some(request) = seen.annul_request.as_ref().filter(|request| request.era == record.era) {
-        let objectors = find_objectors(seen, &list_peers(seen, record.era), &request.destroyed);
-        if !objectors.is_nobody() {
-            let next = if !objectors.has_no_live_data_holder() {
-                "nothing was changed: the cluster keeps running"
-            } else if objectors.silent.is_empty() {
-                "nothing was changed: the agents must leave first; the command says how"
-            } else {
-                "nothing was changed. Start them, or name the destroyed ones with --destroyed"
-            };
-            let detail = format!("era {} was not annulled: {objectors}", record.era);
-            return Some(Err(Refused {
-                why: Why::new(Rule::AnnulmentRefused, detail, next),
-                is_requested_here: true,
-            }));
-        }
-        return Some(Ok(Annulment {
+    let objectors = find_objectors(seen, &list_peers(seen, record.era), &request.destroyed);
+    if objectors.is_nobody() {
+        return Ok(Annulment {
             era: request.era,
             cluster_id: record.certificate.as_ref().map(|certificate| certificate.cluster_id.clone()),
             by: seen.node.id.clone(),
             reason: request.reason.clone(),
             restore: None,
-        }));
+        });
     }
-    if let Some(annulment) = restore::build_annulment(seen, settings) {
-        return Some(Ok(annulment));
-    }
+
+    let next = if objectors.has_live_data_holder() {
+        "nothing was changed: the cluster keeps running"
+    } else if objectors.silent.is_empty() {
+        "nothing was changed: the agents must leave first; the command says how"
+    } else {
+        "nothing was changed. Start them, or name the destroyed ones with --destroyed"
+    };
+    let detail = format!("era {} was not annulled: {objectors}", record.era);
+    Err(Refused { why: Why::new(Rule::AnnulmentRefused, detail, next), is_requested_here: true })
+}
+
+/// Judges the latest annulment in the claims of other machines.
+fn judge_announced(seen: &Observed, settings: &Settings) -> Option<Result<Annulment, Refused>> {
+    let record = &seen.record;
     // No era follows the highest one. Accepting its end would rewrite the ledger on every tick.
     let is_applicable = |annulment: &&Annulment| (record.era..u64::MAX).contains(&annulment.era);
     let annulments = seen.heard().filter_map(|claim| claim.annulment.as_ref());
     let mut annulments: Vec<&Annulment> = annulments.filter(is_applicable).collect();
     annulments.sort_by_key(|annulment| std::cmp::Reverse(annulment.era));
-    // A forged annulment must not hide a real one.
+    // A proven annulment is preferred, so that a forged one cannot hide it.
     let proven = annulments.iter().find(|annulment| trust::accepts_annulment(seen, settings, annulment));
     let annulment = *proven.or(annulments.first())?;
-    let objectors = find_objectors_to_announced(seen, settings, annulment.era);
+    let era = annulment.era;
+
+    let objectors = find_objectors_to_announced(seen, settings, era);
     if objectors.is_nobody() && proven.is_some() {
         return Some(Ok(annulment.clone()));
     }
+    // The cluster is in use, and no live machine is in a later era. So only stale claims carry the annulment.
+    if objectors.has_live_data_holder() && seen.live().all(|claim| claim.era <= era) {
+        return None;
+    }
+
     let by = seen.peers.peers.get(&annulment.by).map_or(annulment.by.short(), |peer| &*peer.claim.name);
-    if objectors.is_nobody() {
+    let why = if objectors.is_nobody() {
         let detail = format!(
-            "another machine reports that {by} annulled era {}, and no machine that was there before has \
-             followed",
-            annulment.era
+            "another machine reports that {by} annulled era {era}, and no machine that was there before has followed"
         );
         let next = "nothing is changed here. Only if it is true, annul it on this machine, too: \
                     docs/recovery.md#the-founder-is-gone";
-        return Some(Err(Refused {
-            why: Why::new(Rule::AnnulmentUnproven, detail, next),
-            is_requested_here: false,
-        }));
-    }
-    let detail =
-        format!("{by} annulled era {}, and this machine does not follow: {objectors}", annulment.era);
-    // The cluster is in use, and no live machine is in a later era. So only stale claims carry the annulment.
-    if !objectors.has_no_live_data_holder() && seen.live().all(|claim| claim.era <= annulment.era) {
-        return None;
-    }
+        Why::new(Rule::AnnulmentUnproven, detail, next)
+    } else {
+        let detail = format!("{by} annulled era {era}, and this machine does not follow: {objectors}");
+        Why::new(Rule::AnnulmentRefused, detail, advise_on_objection(seen, &objectors, era))
+    };
+    Some(Err(Refused { why, is_requested_here: false }))
+}
+
+/// The advice for the operator when this machine does not follow the announced annulment of `era`.
+fn advise_on_objection(seen: &Observed, objectors: &Objectors, era: u64) -> String {
+    let record = &seen.record;
     // Of two clusters with the same CA, one takes precedence: this machine's (`Ours`) or the other (`Theirs`).
     let find_restored =
         |precedence| find_server(record, &seen.peers, precedence).filter(|server| server.era > record.era);
-    let next = if let Some(later) = find_restored(Precedence::Ours) {
+    if let Some(later) = find_restored(Precedence::Ours) {
         format!(
             "{0} serves a copy that was restored while this cluster was silent, and that lacks its last writes. \
              Start all servers of this cluster, then keep one of the two: docs/backups.md#if-the-original-returns. \
@@ -316,18 +347,17 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
              To join that, which ends the pods here: muster fold --into {0} --yes",
             later.name
         )
-    } else if has_later_cluster(seen, annulment.era) && seen.k3s.serves() {
+    } else if has_later_cluster(seen, era) && seen.k3s.serves() {
         "nothing is changed here, and there are two clusters now. Keep one: docs/recovery.md#two-clusters"
             .to_owned()
-    } else if !objectors.has_no_live_data_holder() || !objectors.agents.is_empty() {
+    } else if objectors.has_live_data_holder() || !objectors.agents.is_empty() {
         "nothing is changed here, and the cluster keeps running. Compare muster founding show on both \
          machines"
             .to_owned()
     } else {
         "start them. If they are destroyed, annul the cluster here, too: docs/recovery.md#the-founder-is-gone"
             .to_owned()
-    };
-    Some(Err(Refused { why: Why::new(Rule::AnnulmentRefused, detail, next), is_requested_here: false }))
+    }
 }
 
 /// An agent whose servers are all gone moves to another cluster with the same CA: a restored one, or the original
@@ -393,6 +423,7 @@ fn find_objectors_to_announced(seen: &Observed, settings: &Settings, era: u64) -
     let may_be_listed = has_begun_joining_here(seen) && !has_later_cluster;
     let would_lose_data = has_data_to_lose(seen, settings, &others) && !is_superseded(seen);
     objectors.own = would_lose_data || may_be_listed;
+
     let founder = seen
         .heard()
         .filter_map(|claim| claim.certificate.as_ref())
@@ -403,14 +434,15 @@ fn find_objectors_to_announced(seen: &Observed, settings: &Settings, era: u64) -
         others.iter().any(|other| other.name == *name && other.holds_data && Some(&other.id) != founder)
     };
     objectors.silent.retain(|name| !has_later_cluster && is_non_founder_with_data(name));
+
     // An operator who restores a cluster declares its servers lost, and agents have no data. Only a live
     // server objects.
     if seen.is_being_restored(era) {
-        let server =
+        let is_server =
             |name: &String| seen.heard().any(|claim| claim.name == *name && claim.role == Role::Server);
         objectors.silent.clear();
         objectors.agents.clear();
-        objectors.live.retain(server);
+        objectors.live.retain(is_server);
     }
     objectors
 }
@@ -437,7 +469,7 @@ fn is_superseded(seen: &Observed) -> bool {
 fn has_data_to_lose(seen: &Observed, settings: &Settings, others: &[AnnulPeer]) -> bool {
     let record = &seen.record;
     let Data::Member { .. } = &record.data else {
-        return find_objectors(seen, &[], &BTreeSet::new()).own;
+        return has_own_data_in_use(seen);
     };
     let is_complete_alone = settings.founders < 2 || settings.servers < 2 || record.recovery.is_some();
     if is_complete_alone
@@ -513,7 +545,11 @@ pub(in crate::decide) fn plan_for_live_annulled_cluster(
     settings: &Settings,
 ) -> Option<Plan> {
     let record = &seen.record;
-    let annulment = record.annulment.as_ref().filter(|_| record.certificate.is_none())?;
+    if record.certificate.is_some() {
+        return None;
+    }
+    let annulment = record.annulment.as_ref()?;
+
     // An agent does not block a restore, because it moves to the restored cluster. This machine may have followed the
     // annulment without learning of the backup, so it looks for several signs of a restore.
     let survives_restore = |agent: &Claim| {
@@ -532,9 +568,10 @@ pub(in crate::decide) fn plan_for_live_annulled_cluster(
         cluster.cluster_id.short(),
         holder.name
     );
-    let has_not_taken_part =
-        record.register == Register::default() && record.proposal.is_none() && record.data == Data::None;
-    if !has_not_taken_part && !record.restores_alone() {
+
+    let has_taken_part_in_new_era =
+        record.register != Register::default() || record.proposal.is_some() || record.data != Data::None;
+    if has_taken_part_in_new_era && !record.restores_alone() {
         let next =
             "no other cluster is created next to it. To join it, make this machine a new node: muster reset";
         return Some(waits(Phase::Seeking, Why::new(Rule::AnnulledClusterLives, detail, next), WAITING_TICK));

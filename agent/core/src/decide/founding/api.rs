@@ -65,12 +65,12 @@ fn is_other_cluster(seen: &Observed, answer: &Known<CaHash>) -> bool {
 pub(super) fn is_provisional(seen: &Observed, ca: &CaHash) -> bool {
     let is_own_cluster =
         matches!(seen.record.data, Data::Provisional { .. }) && seen.k3s.disk_ca.yes() == Some(ca);
-    is_own_cluster
-        || nominees(seen).any(|claim| {
-            let proposed = claim.proposal.as_ref().and_then(|proposal| proposal.certificate.as_ref());
-            let served_ca = seen.ca_checks.get(&claim.address).and_then(Known::yes);
-            proposed.map(|certificate| &certificate.ca_hash) == Some(ca) || served_ca == Some(ca)
-        })
+    let proposes_or_serves_it = |nominee: &Claim| {
+        let proposed = nominee.proposal.as_ref().and_then(|proposal| proposal.certificate.as_ref());
+        let served_ca = seen.ca_checks.get(&nominee.address).and_then(Known::yes);
+        proposed.is_some_and(|certificate| certificate.ca_hash == *ca) || served_ca == Some(ca)
+    };
+    is_own_cluster || nominees(seen).any(proposes_or_serves_it)
 }
 
 /// Fetches each nominee's CA directly, because its k3s may answer at the API address before its claim has the CA.

@@ -134,14 +134,15 @@ fn explain_missing_list(seen: &Observed, settings: &Settings) -> Option<Why> {
     let clouds = || settings.discovery.clouds.iter().filter(|cloud| cloud.find != InstanceFilter::Metadata);
     let is_cloud_listing =
         |source: &&SourceSeen| clouds().any(|cloud| cloud.kind.config_name() == source.source);
-    let mut sources = seen.discovery.sources.iter().filter(is_cloud_listing);
-    if sources.clone().any(|source| source.found.is_some()) {
+    let listings: Vec<&SourceSeen> = seen.discovery.sources.iter().filter(is_cloud_listing).collect();
+    let first_listing = listings.first()?;
+    if listings.iter().any(|listing| listing.found.is_some()) {
         return None;
     }
 
     let detail = format!(
         "cannot tell whether this group has a cluster, because the cloud has not listed its machines. {}",
-        sources.next()?.state()
+        first_listing.state()
     );
     if seen.age(seen.watch.muster_started_at) < BOOT_PERIOD {
         return Some(Why::new(Rule::PreparingHost, detail, "Muster retries"));
@@ -175,7 +176,8 @@ fn explain_silence(seen: &Observed, settings: &Settings, addresses: &BTreeSet<Ip
 
     let next = "Muster retries. Open TCP port 6443 between the machines, or terminate the broken ones. Only if \
                 they have no cluster: muster founding open";
-    (silent.len() > settings.servers / 2).then(|| Why::new(Rule::GroupHasCluster, detail, next))
+    let could_be_quorum = silent.len() > settings.servers / 2;
+    could_be_quorum.then(|| Why::new(Rule::GroupHasCluster, detail, next))
 }
 
 fn no_peer_answers(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
@@ -187,6 +189,12 @@ fn no_peer_answers(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     if !seen.peers.peers.is_empty() || can_start_alone {
         return None;
     }
+    let why = Why::new(Rule::NoPeerAnswers, describe_search(seen), advise_on_search(settings));
+    wait_in_phase(Phase::Seeking, why)
+}
+
+/// What a search for peers that has found none has tried and received.
+fn describe_search(seen: &Observed) -> String {
     let dropped = seen.peers.counters.dropped_unopened;
     let mut detail = "no other machine with this token answers".to_owned();
     if dropped > 0 {
@@ -202,6 +210,10 @@ fn no_peer_answers(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     if !sources.is_empty() {
         detail.push_str(&format!("; asked: {}", sources.join("; ")));
     }
+    detail
+}
+
+fn advise_on_search(settings: &Settings) -> String {
     let mut next = format!(
         "Muster keeps asking. Open port {} between the machines for both UDP and TCP, compare their token and \
          cluster name, and run muster discover",
@@ -215,7 +227,7 @@ fn no_peer_answers(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
              network",
         );
     }
-    wait_in_phase(Phase::Seeking, Why::new(Rule::NoPeerAnswers, detail, next))
+    next
 }
 
 fn parameters_differ(seen: &Observed, _: &Settings) -> Option<RuleResult> {
@@ -270,19 +282,24 @@ fn is_never_to_found(seen: &Observed, settings: &Settings) -> Option<RuleResult>
 }
 
 fn is_not_a_listed_founder(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
-    wait_in_phase(Phase::Seeking, founders::explain_not_listed(seen, settings)?)
+    let why = founders::explain_not_listed(seen, settings)?;
+    wait_in_phase(Phase::Seeking, why)
 }
 
 fn lost_its_certificate(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    let detail = "this machine was in a cluster, and its ledger has no record of it any more";
-    let next = "put the state directory back as it was last, or make this machine a new node: muster reset";
     // The fences run only without a birth certificate, and only an annulment may have removed it.
     let is_lost = seen.record.ever_certified && seen.record.annulment.is_none();
-    if is_lost { wait_in_phase(Phase::Parked, Why::new(Rule::CertificateLost, detail, next)) } else { None }
+    if !is_lost {
+        return None;
+    }
+    let detail = "this machine was in a cluster, and its ledger has no record of it any more";
+    let next = "put the state directory back as it was last, or make this machine a new node: muster reset";
+    wait_in_phase(Phase::Parked, Why::new(Rule::CertificateLost, detail, next))
 }
 
 fn api_may_have_a_cluster(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
-    wait_in_phase(Phase::Seeking, api::find_blocker(seen, settings)?)
+    let why = api::find_blocker(seen, settings)?;
+    wait_in_phase(Phase::Seeking, why)
 }
 
 /// Refuses to create a cluster with the default VXLAN on a public address, where anybody could send packets into
@@ -312,15 +329,18 @@ fn vxlan_would_be_public(seen: &Observed, settings: &Settings) -> Option<RuleRes
 }
 
 fn host_is_not_ready(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    wait_in_phase(Phase::Preparing, explain_unprepared_host(seen)?)
+    let why = explain_unprepared_host(seen)?;
+    wait_in_phase(Phase::Preparing, why)
 }
 
 fn no_server_may_run_here(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    wait_in_phase(Phase::Parked, seen.host.blocks_server.first()?.clone())
+    let why = seen.host.blocks_server.first()?.clone();
+    wait_in_phase(Phase::Parked, why)
 }
 
 fn k3s_binary_is_missing(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    wait_in_phase(Phase::Preparing, explain_missing_binary(seen)?)
+    let why = explain_missing_binary(seen)?;
+    wait_in_phase(Phase::Preparing, why)
 }
 
 fn disk_is_unreadable(seen: &Observed, _: &Settings) -> Option<RuleResult> {

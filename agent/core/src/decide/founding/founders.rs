@@ -53,21 +53,25 @@ pub(in crate::decide) fn counted_voters(seen: &Observed, settings: &Settings) ->
 /// Adds addresses and advice to a reason that reports too few or too many founders.
 pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, why: &mut Why) {
     let has_founder_list = !settings.listed_founders.is_empty();
-    let has_too_few = why.rule == Rule::WaitingForFounders;
-    let has_too_many = why.rule == Rule::TooManyFounders;
-    if has_too_few && has_founder_list {
+    if why.rule == Rule::TooManyFounders {
+        why.next = if has_founder_list {
+            "too many founders were wiped or replaced before there was a cluster. If there is still none, begin \
+             again: muster founding annul --reason \"founders were replaced\" --yes"
+                .into()
+        } else {
+            advise_founder_list(seen, settings).into()
+        };
+    }
+    if why.rule != Rule::WaitingForFounders {
+        return;
+    }
+
+    if has_founder_list {
         let missing = list_missing_founders(seen, settings);
         if !missing.is_empty() {
             why.detail = format!("{}; not up yet: {}", why.detail, join_addresses(&missing)).into();
         }
-    } else if has_too_many && has_founder_list {
-        why.next = "too many founders were wiped or replaced before there was a cluster. If there is \
-                        still none, begin again: muster founding annul --reason \"founders were replaced\" \
-                        --yes"
-            .into();
-    } else if has_too_many {
-        why.next = advise_founder_list(seen, settings).into();
-    } else if has_too_few && let Some(parked) = seen.live().find(|claim| claim.why == Rule::TooManyFounders) {
+    } else if let Some(parked) = seen.live().find(|claim| claim.why == Rule::TooManyFounders) {
         // A machine that has seen too many voters stops taking part, so the others see only too few.
         let (name, founders) = (&parked.name, settings.founders);
         let cause = format!("{name} heard of more machines than founders = {founders} is safe for");

@@ -90,36 +90,48 @@ fn is_agent_needed(seen: &Observed, settings: &Settings) -> bool {
 /// else automatically. It tells a returning server of that era that its data is old. The kind `OnSilence` means that
 /// nobody has confirmed the loss, so the original cluster may return.
 pub(super) fn build_annulment(seen: &Observed, settings: &Settings) -> Option<Annulment> {
-    let record = &seen.record;
-    let annul_era =
-        |era, reason, restore| Annulment { era, cluster_id: None, by: seen.node.id.clone(), reason, restore };
+    build_requested_annulment(seen).or_else(|| build_automatic_annulment(seen, settings))
+}
 
-    if let Some(request) = &seen.permission.open_request
-        && request.restores.is_some()
-        && request.era > record.era
-    {
-        let may_follow_request = if request.is_alone {
-            alone::may_begin(seen)
-        } else {
-            record.certificate.is_none() || seen.has_no_cluster_data()
-        };
-        if may_follow_request {
-            let kind = if request.is_alone {
-                Some(RestoreKind::Alone)
-            } else {
-                request.is_copy.then_some(RestoreKind::OnSilence)
-            };
-            return Some(annul_era(request.era - 1, request.reason.clone(), kind));
-        }
+fn build_requested_annulment(seen: &Observed) -> Option<Annulment> {
+    let request = seen.permission.open_request.as_ref()?;
+    if request.restores.is_none() || request.era <= seen.record.era {
+        return None;
     }
+    let may_follow_request = if request.is_alone {
+        alone::may_begin(seen)
+    } else {
+        seen.record.certificate.is_none() || seen.has_no_cluster_data()
+    };
+    if !may_follow_request {
+        return None;
+    }
+
+    let restore = if request.is_alone {
+        Some(RestoreKind::Alone)
+    } else if request.is_copy {
+        Some(RestoreKind::OnSilence)
+    } else {
+        None
+    };
+    // The request names the era that begins, and the annulment the one that ends.
+    let era = request.era - 1;
+    let reason = request.reason.clone();
+    Some(Annulment { era, cluster_id: None, by: seen.node.id.clone(), reason, restore })
+}
+
+fn build_automatic_annulment(seen: &Observed, settings: &Settings) -> Option<Annulment> {
+    let record = &seen.record;
     let keeps_old_cluster = record.certificate.is_some() && !gives_up_lost_cluster(seen, settings);
     if record.restores_alone() || keeps_old_cluster {
         return None;
     }
     let era = loss::find_lost_era(seen).filter(|era| *era >= record.era)?;
-    let reason = format!("back to backup {}", find_automatic_backup(seen, settings)?);
-    let kind = if loss::needs_proof(seen, settings) { None } else { Some(RestoreKind::OnSilence) };
-    Some(annul_era(era, reason, kind))
+    let backup = find_automatic_backup(seen, settings)?;
+
+    let reason = format!("back to backup {backup}");
+    let restore = if loss::needs_proof(seen, settings) { None } else { Some(RestoreKind::OnSilence) };
+    Some(Annulment { era, cluster_id: None, by: seen.node.id.clone(), reason, restore })
 }
 
 /// The backup with which an era begins. An operator's choice ranks above Muster's.
@@ -142,11 +154,12 @@ pub(super) fn choose_backup_after(seen: &Observed, settings: &Settings, era: u64
             backup: claim.restores.clone()?,
         })
     };
-    let peers_choice = seen.live().filter(|claim| claim.era > era).filter_map(read_choice).max();
-    peers_choice.or_else(|| {
-        let backup = find_automatic_backup(seen, settings)?.to_owned();
-        (loss::find_lost_era(seen) == Some(era)).then_some(Choice { is_by_operator: false, backup })
-    })
+    if let Some(choice) = seen.live().filter(|claim| claim.era > era).filter_map(read_choice).max() {
+        return Some(choice);
+    }
+
+    let backup = find_automatic_backup(seen, settings)?.to_owned();
+    (loss::find_lost_era(seen) == Some(era)).then_some(Choice { is_by_operator: false, backup })
 }
 
 /// The backup that this machine gossips: the one in an operator's request here, or else the one that began the era.
@@ -206,12 +219,16 @@ pub(super) fn repeat_proposal(
         return proposed;
     }
 
-    let is_same_cluster = |earlier: &Arc<Certificate>| {
-        (earlier.era, &earlier.ca_hash, earlier.founder_address, &earlier.parameters_hash)
-            == (proposed.era, &proposed.ca_hash, proposed.founder_address, &proposed.parameters_hash)
-    };
-    let earlier = next.restored.take().filter(is_same_cluster);
-    Arc::clone(next.restored.insert(earlier.unwrap_or(proposed)))
+    if let Some(earlier) = &next.restored
+        && earlier.era == proposed.era
+        && earlier.ca_hash == proposed.ca_hash
+        && earlier.founder_address == proposed.founder_address
+        && earlier.parameters_hash == proposed.parameters_hash
+    {
+        return Arc::clone(earlier);
+    }
+    next.restored = Some(Arc::clone(&proposed));
+    proposed
 }
 
 fn describe_restore(seen: &Observed, backup: &str) -> Why {
@@ -255,34 +272,34 @@ pub(super) fn progress(seen: &Observed, settings: &Settings) -> Option<Why> {
     }
     match &seen.heal.restore.reset {
         ResetSeen::Succeeded => None,
-        ResetSeen::Failed(cause, _) | ResetSeen::Unknown(cause) => {
-            let mut detail = format!("backup {backup} could not be restored here: {cause}");
-            if seen.heal.restore.damaged_backups.contains(backup)
-                && let Some((_, other)) = loss::find_newest_backup(seen)
-            {
-                detail.push_str(&format!("; the newest other backup is {other}"));
-            }
-            Some(Why::new(
-                Rule::RestoreFailed,
-                detail,
-                if seen.record.restores_alone() {
-                    "Muster retries. To restore another backup instead: muster recover --from BACKUP"
-                } else {
-                    "tried again here, and after a while on another machine"
-                },
-            ))
-        }
+        ResetSeen::Failed(cause, _) | ResetSeen::Unknown(cause) => Some(explain_failure(seen, backup, cause)),
         ResetSeen::NotRun | ResetSeen::Running => Some(describe_restore(seen, backup)),
     }
 }
 
-/// The steps that a nominee takes instead of starting k3s, until its backup is restored.
+fn explain_failure(seen: &Observed, backup: &str, cause: &str) -> Why {
+    let mut detail = format!("backup {backup} could not be restored here: {cause}");
+    if seen.heal.restore.damaged_backups.contains(backup)
+        && let Some((_, other)) = loss::find_newest_backup(seen)
+    {
+        detail.push_str(&format!("; the newest other backup is {other}"));
+    }
+    let next = if seen.record.restores_alone() {
+        "Muster retries. To restore another backup instead: muster recover --from BACKUP"
+    } else {
+        "tried again here, and after a while on another machine"
+    };
+    Why::new(Rule::RestoreFailed, detail, next)
+}
+
+/// The steps that a nominee takes instead of starting k3s, until its backup is restored. The list is empty while the
+/// restore runs or must wait. `None` if there is nothing left to restore, so that k3s may start.
 pub(super) fn steps(seen: &Observed, settings: &Settings) -> Option<Vec<Act>> {
     let Data::Provisional { ballot, restores: Some(backup) } = &seen.record.data else { return None };
     let is_due = match &seen.heal.restore.reset {
         ResetSeen::Succeeded => return None,
         ResetSeen::NotRun => true,
-        ResetSeen::Failed(_, since) => since.is_none_or(|since| since >= RETRY_AFTER),
+        ResetSeen::Failed(_, age) => age.is_none_or(|age| age >= RETRY_AFTER),
         ResetSeen::Running | ResetSeen::Unknown(_) => false,
     };
     if !is_due || awaits_marker_folder(seen, backup) || find_doubt(seen, settings).is_some() {
@@ -305,8 +322,9 @@ pub(super) fn is_superseded(seen: &Observed) -> bool {
     }
 
     let rivals = seen.live().filter(|claim| claim.era == record.era);
-    let highest = rivals.filter_map(|claim| Some(&claim.proposal.as_ref()?.ballot)).max();
-    let has_highest_ballot = record.proposal.as_ref().is_some_and(|own| Some(&own.ballot) > highest);
+    let mut rival_proposals = rivals.filter_map(|claim| claim.proposal.as_ref());
+    let has_highest_ballot =
+        record.proposal.as_ref().is_some_and(|own| rival_proposals.all(|rival| own.ballot > rival.ballot));
     !has_highest_ballot || seen.heal.restore.restorer.is_some()
 }
 
@@ -342,6 +360,7 @@ pub(super) fn find_sealed_restorer(seen: &Observed) -> Option<NodeId> {
     if marker.sealed && is_valid && !is_copy(seen) { marker.node.parse().ok() } else { None }
 }
 
+/// The folder of the store in which this era's marker belongs. `None` for a copy, or while the store shows none.
 fn find_marker_folder(seen: &Observed, backup: &str) -> Option<String> {
     if is_copy(seen) {
         return None;

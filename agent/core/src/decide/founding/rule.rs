@@ -8,7 +8,7 @@
 //! at most one durable move at a time. The caller writes the move, confirms the write, publishes it, and
 //! calls again.
 
-use std::cmp::{Ordering, Reverse};
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -74,30 +74,9 @@ fn take_part(
     inputs: &ElectionInputs,
     ca_probe: &dyn LiveCheck,
 ) -> Judgement {
-    let same_era = |other: &&PeerNode| other.era == own.era;
     // With too many voters, two separate groups could each reach `votes_needed`. So before it promises, this node
-    // saves every possible voter, and stops if they exceed the limit. That includes machines that promised or voted
-    // and are no longer eligible, nominees known only by their ballot, and machines that have stopped at the limit.
-    let eligible = others
-        .iter()
-        .filter(same_era)
-        .filter(|other| other.eligible || other.is_over_voter_limit)
-        .map(|other| &other.id);
-    let participants = registers.iter().flat_map(|(owner, register)| {
-        let promised = register.promised.iter().flat_map(|promised| [*owner, &promised.node]);
-        promised.chain(register.accepted.iter().map(|accepted| &accepted.ballot.node))
-    });
-    let possible_voters = eligible.chain([&own.id]).chain(participants);
-    // A machine that the settings do not list as a founder (`unlisted`) counts only if it has voted all the same.
-    let has_voted =
-        |other: &PeerNode| other.register.iter().any(|register| has_compatible_vote(register, own, inputs));
-    let not_counted: BTreeSet<&NodeId> = others
-        .iter()
-        .filter(|other| other.is_not_in_founders && !has_voted(other))
-        .map(|other| &other.id)
-        .collect();
-    let is_new_voter = |id: &&NodeId| !own.seen_voters.contains(*id) && !not_counted.contains(*id);
-    let new_voters: BTreeSet<NodeId> = possible_voters.filter(is_new_voter).cloned().collect();
+    // saves every possible voter, and stops if they exceed the limit.
+    let new_voters = find_new_voters(own, others, registers, inputs);
     if !new_voters.is_empty() {
         let voter_count = new_voters.len() + own.seen_voters.len();
         let detail = format!("{} can choose who creates the cluster", counted(voter_count, "machine"));
@@ -125,7 +104,7 @@ fn take_part(
 
     let voters: Vec<&PeerNode> = others
         .iter()
-        .filter(same_era)
+        .filter(|other| other.era == own.era)
         .filter(|other| other.live && other.eligible && other.parameters == inputs.parameters)
         .collect();
     match vote(own, &voters, registers, inputs, ca_probe) {
@@ -138,6 +117,37 @@ fn take_part(
         Some(judgement) => judgement,
         None => propose(own, &voters, registers, inputs, ca_probe),
     }
+}
+
+/// The possible voters that this node has not saved yet.
+fn find_new_voters(
+    own: &LocalNode,
+    others: &[PeerNode],
+    registers: &Registers,
+    inputs: &ElectionInputs,
+) -> BTreeSet<NodeId> {
+    let eligible = others
+        .iter()
+        .filter(|other| other.era == own.era && (other.eligible || other.is_over_voter_limit))
+        .map(|other| &other.id);
+    // Whoever has promised counts even if it is no longer eligible. So does a nominee known only by its ballot.
+    let participants = registers.iter().flat_map(|(owner, register)| {
+        let promiser_and_nominee = register.promised.iter().flat_map(|promised| [*owner, &promised.node]);
+        promiser_and_nominee.chain(register.accepted.iter().map(|accepted| &accepted.ballot.node))
+    });
+    let possible_voters = eligible.chain([&own.id]).chain(participants);
+
+    // A machine that the settings do not list as a founder counts only if it has voted all the same.
+    let has_voted =
+        |other: &PeerNode| other.register.iter().any(|register| has_compatible_vote(register, own, inputs));
+    let not_counted: BTreeSet<&NodeId> = others
+        .iter()
+        .filter(|other| other.is_not_in_founders && !has_voted(other))
+        .map(|other| &other.id)
+        .collect();
+
+    let is_new_voter = |id: &&NodeId| !own.seen_voters.contains(*id) && !not_counted.contains(*id);
+    possible_voters.filter(is_new_voter).cloned().collect()
 }
 
 fn is_compatible(certificate: &Certificate, own: &LocalNode, inputs: &ElectionInputs) -> bool {
@@ -195,36 +205,34 @@ fn vote(
     if certificate.founder == own.id && count_votes(registers, ballot) + 1 < inputs.votes_needed {
         return None;
     }
+    Some(accept_if_ca_is_served(ballot, certificate, ca_probe))
+}
+
+/// Votes for a certificate once its founder's address has shown the proposed CA. Until then, asks that address.
+fn accept_if_ca_is_served(
+    ballot: &Ballot,
+    certificate: &Arc<Certificate>,
+    ca_probe: &dyn LiveCheck,
+) -> Judgement {
     let address = certificate.founder_address;
-    let unproven = |detail, next| {
-        Some(Judgement::with_move(
-            Phase::Electing,
-            Move::FetchCa(address),
-            Rule::FounderUnproven,
-            detail,
-            next,
-        ))
+    let ask_again = |detail, next| {
+        Judgement::with_move(Phase::Electing, Move::FetchCa(address), Rule::FounderUnproven, detail, next)
     };
     match ca_probe.served_ca(address) {
         Known::Yes(served) if served == certificate.ca_hash => {
             let accepted = Accepted { ballot: ballot.clone(), certificate: Arc::clone(certificate) };
             let detail = format!("{} at {address} serves the proposed CA", certificate.founder_name);
-            Some(Judgement::with_move(
-                Phase::Electing,
-                Move::Accept(accepted),
-                Rule::Voting,
-                detail,
-                "this machine approves the cluster",
-            ))
+            let next = "this machine approves the cluster";
+            Judgement::with_move(Phase::Electing, Move::Accept(accepted), Rule::Voting, detail, next)
         }
         Known::Yes(served) => {
             let (shown, proposed) = (served.short(), certificate.ca_hash.short());
             let detail = format!("{address} shows CA {shown}, and the proposed one is {proposed}");
-            unproven(detail, "this machine does not approve it, and asks again")
+            ask_again(detail, "this machine does not approve it, and asks again")
         }
         Known::Absent | Known::Unknown(_) => {
             let detail = format!("{} at {address} has not shown its CA yet", certificate.founder_name);
-            unproven(detail, "the address is asked again")
+            ask_again(detail, "the address is asked again")
         }
     }
 }
@@ -354,6 +362,20 @@ fn find_reason_not_to_nominate(
         .or_else(|| back_off_after_lost_ballot(inputs))
 }
 
+/// How well a machine suits as the founder; the greatest is best. Fitness decides, and then the lower id.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    fitness: u8,
+    id: Reverse<NodeId>,
+}
+
+/// A voter's place in the order of nominations; the greatest goes first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Priority {
+    is_below_timed_out_nominee: bool,
+    rank: Rank,
+}
+
 /// Voters nominate themselves in the order of their rank. Any of them may be stuck, so this node waits only one
 /// `nominee_timeout` for each voter ahead of it. After a `nominee` has timed out, the order continues below that
 /// nominee and wraps around, so that two machines that cannot start k3s do not trade the turn forever.
@@ -363,21 +385,17 @@ fn wait_for_voters_ahead(
     inputs: &ElectionInputs,
     nominee: Option<&PeerNode>,
 ) -> Option<Judgement> {
-    let rank_of = |fitness: u8, id: &NodeId| (fitness, Reverse(id.clone()));
+    let rank_of = |fitness: u8, id: &NodeId| Rank { fitness, id: Reverse(id.clone()) };
     let timed_out_rank = nominee.map(|other| rank_of(other.fitness, &other.id));
     let priority = |fitness: u8, id: &NodeId| {
         let rank = rank_of(fitness, id);
-        // The highest value goes first: the ranks below the nominee, then those above it, then the nominee.
-        let round = timed_out_rank.as_ref().map_or(0, |timed_out| match rank.cmp(timed_out) {
-            Ordering::Less => 2,
-            Ordering::Greater => 1,
-            Ordering::Equal => 0,
-        });
-        (round, rank)
+        let is_below_timed_out_nominee = timed_out_rank.as_ref().is_some_and(|timed_out| rank < *timed_out);
+        Priority { is_below_timed_out_nominee, rank }
     };
     let own_priority = priority(inputs.fitness, &own.id);
     let voters_ahead = voters.iter().filter(|other| priority(other.fitness, &other.id) > own_priority);
     let best = voters_ahead.clone().max_by_key(|other| priority(other.fitness, &other.id))?;
+
     let own_delay =
         inputs.nominee_timeout.saturating_mul(u32::try_from(voters_ahead.count()).unwrap_or(u32::MAX));
     let waited = match nominee {

@@ -60,7 +60,17 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
     if has_no_peer && lacks_permission() {
         plan.why.extend(permission(seen, settings).why());
     }
-    // The token permits a founding only on certain days, and an operator has overridden that.
+    plan.why.extend(report_opened_founding(seen, settings));
+    plan.why.extend(warn_of_large_group(seen, settings));
+    if matches!(seen.record.data, Data::Provisional { .. }) {
+        plan.wake = plan.wake.min(FAST_TICK);
+        explain_provisional(seen, settings, &mut plan);
+    }
+    plan
+}
+
+/// Reports that an operator has allowed a founding, although the token permits one only on certain days.
+fn report_opened_founding(seen: &Observed, settings: &Settings) -> Option<Why> {
     if settings.founding_days.is_some()
         && let Some(name) = seen.founding_allowed_on()
     {
@@ -68,83 +78,58 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
         let reason = request.map_or_else(String::new, |request| format!(": {}", request.reason));
         let detail = format!("somebody allowed one new cluster on {name}{reason}");
         let next = "this ends by itself after an hour, or when there is a cluster";
-        plan.why.push(Why::new(Rule::FoundingOpened, detail, next));
+        return Some(Why::new(Rule::FoundingOpened, detail, next));
     }
-    plan.why.extend(warn_of_large_group(seen, settings));
-    if matches!(seen.record.data, Data::Provisional { .. }) {
-        plan.wake = plan.wake.min(FAST_TICK);
-        plan.why.splice(0..0, restore::progress(seen, settings));
-        // While the machine waits for k3s, k3s's own reasons come first.
-        let at = if plan.phase == Phase::Founding { 0 } else { plan.why.len() };
-        plan.why.splice(at..at, seen.k3s.reasons());
-        plan.why.splice(0..0, database::find_blocker(seen));
+    None
+}
+
+/// Adds the state of the provisional cluster to the plan's reasons. k3s's own reasons come early only while the
+/// machine waits for k3s.
+fn explain_provisional(seen: &Observed, settings: &Settings, plan: &mut Plan) {
+    let waits_for_k3s = plan.phase == Phase::Founding;
+    let election_reasons = std::mem::take(&mut plan.why);
+
+    plan.why.extend(database::find_blocker(seen));
+    if waits_for_k3s {
+        plan.why.extend(seen.k3s.reasons());
     }
-    plan
+    plan.why.extend(restore::progress(seen, settings));
+    plan.why.extend(election_reasons);
+    if !waits_for_k3s {
+        plan.why.extend(seen.k3s.reasons());
+    }
 }
 
 /// Runs the founding algorithm, and turns its moves into a plan.
 fn run_election(seen: &Observed, settings: &Settings) -> Plan {
-    if let Some(plan) = database::release_founding_right(seen) {
+    let clean_up = database::release_founding_right(seen)
+        .or_else(|| discard_unstartable_cluster(seen))
+        .or_else(|| discard_emptied_cluster(seen))
+        .or_else(|| restore::change_backup(seen, settings));
+    if let Some(plan) = clean_up {
         return plan;
     }
-    let discard_plan = discard_unstartable_cluster(seen).or_else(|| discard_emptied_cluster(seen));
-    if let Some(plan) = discard_plan.or_else(|| restore::change_backup(seen, settings)) {
-        return plan;
-    }
+
     let own = describe_own_node(seen, settings);
-    // A peer that polls instead of gossiping does not vote. Neither does a peer that reports a certificate: its
-    // report alone must not get it saved in the ledger as a voter.
-    let voting =
-        seen.peers.peers.values().filter(|peer| !peer.is_polling && peer.claim.certificate.is_none());
-    let others: Vec<PeerNode> = if seen.record.restores_alone() {
-        Vec::new()
-    } else {
-        voting.map(|peer| describe_peer(peer, settings)).collect()
-    };
+    let others = describe_voting_peers(seen, settings);
     let inputs = collect_inputs(seen, settings);
     let judgement = judge(&own, &others, &inputs, &FetchedCas(&seen.ca_checks));
+
+    // `waits` needs one reason, which is replaced at once.
     let placeholder = Why::with_rule_name("", "", "");
     let mut plan = waits(judgement.phase, placeholder, WAITING_TICK);
-    plan.why = judgement.why;
-    plan.why.iter_mut().for_each(|why| founders::explain(seen, settings, why));
-    if let Some(report) = trust::explain_unconfirmed(seen, settings) {
-        // A peer reports a certificate that too few confirm. If that cluster exists, its machines vote no more, so
-        // the report is the real cause of a lack of voters, and comes first.
-        let lacks_voters = plan.why.first().is_some_and(|why| why.has_any_rule(&LACKS_VOTERS));
-        plan.why.insert(if lacks_voters { 0 } else { plan.why.len() }, report);
-    }
-    let record = &seen.record;
+    plan.why = explain_election(seen, settings, judgement.why);
+
+    // The first move that changes the ledger ends the tick.
     for step in judgement.moves {
-        let mut next = Record::clone(record);
+        let mut next = Record::clone(&seen.record);
         match step {
             Move::FetchCa(address) => {
                 plan.acts.push(Act::Check { address });
                 plan.wake = FAST_TICK;
                 continue;
             }
-            Move::StartProvisional => {
-                plan.wake = FAST_TICK;
-                let Some(proposal) = &record.proposal else { continue };
-                if matches!(record.data, Data::Provisional { .. }) {
-                    continue;
-                }
-                // Create a cluster only in a directory that is known to be empty.
-                if let Some(why) = find_existing_data(seen) {
-                    plan.why.insert(0, why);
-                    continue;
-                }
-                if let Some(waits) = database::acquire_founding_right(seen) {
-                    return waits;
-                }
-                let restores = restore::find_backup_to_restore(seen, settings);
-                // This machine may have entered the vote for a restore that is no longer due. It must not
-                // create an empty cluster instead, while the store may know an earlier one.
-                if restores.is_none() && inputs.permission.is_refused_by_store() {
-                    plan.why.splice(0..0, inputs.permission.why());
-                    continue;
-                }
-                next.data = Data::Provisional { ballot: proposal.ballot.clone(), restores };
-            }
+            Move::StartProvisional => return begin_provisional(seen, settings, &inputs.permission, plan),
             Move::Store(certificate) => return store_certificate(seen, certificate),
             Move::RecordVoters(new_voters) => {
                 // `heard` is every voter seen so far. With a list of founders, it is valid only under the
@@ -171,11 +156,61 @@ fn run_election(seen: &Observed, settings: &Settings) -> Plan {
             }
             Move::Withdraw => next.proposal = None,
         }
-        // The first move that changes the ledger ends the tick.
-        let why = plan.why.first().cloned().unwrap_or_else(|| Why::new(Rule::Founding, "", ""));
-        return commits(plan.phase, why, next);
+        return commit_move(&plan, next);
     }
     plan
+}
+
+/// Adds to the algorithm's reasons what it does not know: addresses, advice, and reports of a certificate.
+fn explain_election(seen: &Observed, settings: &Settings, mut reasons: Vec<Why>) -> Vec<Why> {
+    for why in &mut reasons {
+        founders::explain(seen, settings, why);
+    }
+    if let Some(report) = trust::explain_unconfirmed(seen, settings) {
+        // A peer reports a certificate that too few confirm. If that cluster exists, its machines vote no more, so
+        // the report is the real cause of a lack of voters, and comes first.
+        if reasons.first().is_some_and(|why| why.has_any_rule(&LACKS_VOTERS)) {
+            reasons.insert(0, report);
+        } else {
+            reasons.push(report);
+        }
+    }
+    reasons
+}
+
+/// Records in the ledger that this machine runs a provisional cluster, which `keep_provisional` then starts. If that
+/// is recorded already, or not allowed, the result is the waiting `plan`.
+fn begin_provisional(seen: &Observed, settings: &Settings, permission: &Permission, mut plan: Plan) -> Plan {
+    let record = &seen.record;
+    plan.wake = FAST_TICK;
+    let Some(proposal) = &record.proposal else { return plan };
+    if matches!(record.data, Data::Provisional { .. }) {
+        return plan;
+    }
+    // Create a cluster only in a directory that is known to be empty.
+    if let Some(why) = find_existing_data(seen) {
+        plan.why.insert(0, why);
+        return plan;
+    }
+    if let Some(database_plan) = database::acquire_founding_right(seen) {
+        return database_plan;
+    }
+    let restores = restore::find_backup_to_restore(seen, settings);
+    // This machine may have entered the vote for a restore that is no longer due. It must not create an empty cluster
+    // instead, while the store may know an earlier one.
+    if restores.is_none() && permission.is_refused_by_store() {
+        plan.why.splice(0..0, permission.why());
+        return plan;
+    }
+
+    let data = Data::Provisional { ballot: proposal.ballot.clone(), restores };
+    commit_move(&plan, Record { data, ..Record::clone(record) })
+}
+
+/// A plan that writes `next` to the ledger, with the phase and the first reason of `plan`.
+fn commit_move(plan: &Plan, next: Record) -> Plan {
+    let why = plan.why.first().cloned().unwrap_or_else(|| Why::new(Rule::Founding, "", ""));
+    commits(plan.phase, why, next)
 }
 
 /// Discards a provisional cluster that lost power before k3s had saved its keys, because it can never start. That
@@ -201,13 +236,15 @@ fn discard_unstartable_cluster(seen: &Observed) -> Option<Plan> {
 fn discard_emptied_cluster(seen: &Observed) -> Option<Plan> {
     let record = &seen.record;
     let restored = record.restored.as_ref().filter(|restored| restored.era == record.era)?;
-    let is_another_cluster = matches!(record.data, Data::Provisional { restores: Some(_), .. })
-        && *durable_ca(seen)? != restored.ca_hash;
-    let reason = "k3s no longer has the cluster that this machine has restored";
+    let is_restore = matches!(record.data, Data::Provisional { restores: Some(_), .. });
+    let is_another_cluster = durable_ca(seen).is_some_and(|ca| *ca != restored.ca_hash);
+    if !is_restore || !is_another_cluster || record.discarded >= MAX_DISCARDS {
+        return None;
+    }
 
+    let reason = "k3s no longer has the cluster that this machine has restored";
     let withdrawn = Record { proposal: None, ..Record::clone(record) };
-    (is_another_cluster && record.discarded < MAX_DISCARDS)
-        .then(|| plan_discard_data(&withdrawn, Rule::Discarding, reason.to_owned(), MOVED_ASIDE))
+    Some(plan_discard_data(&withdrawn, Rule::Discarding, reason.to_owned(), MOVED_ASIDE))
 }
 
 fn describe_own_node(seen: &Observed, settings: &Settings) -> LocalNode {
@@ -301,6 +338,17 @@ pub(crate) fn permission_claim(seen: &Observed, settings: &Settings, record: &Re
     }
 }
 
+fn describe_voting_peers(seen: &Observed, settings: &Settings) -> Vec<PeerNode> {
+    if seen.record.restores_alone() {
+        return Vec::new();
+    }
+    // A peer that polls instead of gossiping does not vote. Neither does a peer that reports a certificate: its
+    // report alone must not get it saved in the ledger as a voter.
+    let voting =
+        seen.peers.peers.values().filter(|peer| !peer.is_polling && peer.claim.certificate.is_none());
+    voting.map(|peer| describe_peer(peer, settings)).collect()
+}
+
 fn describe_peer(peer: &crate::gossip::Peer, settings: &Settings) -> PeerNode {
     let claim = &peer.claim;
     let votes = settings.gives_vote(claim.address);
@@ -382,7 +430,7 @@ fn keep_provisional(seen: &Observed, settings: &Settings) -> Vec<Act> {
         return steps;
     }
     if restore::is_superseded(seen) {
-        return Vec::from_iter(seen.runs(Role::Server).then_some(Act::Stop { role: Role::Server }));
+        return if seen.runs(Role::Server) { vec![Act::Stop { role: Role::Server }] } else { Vec::new() };
     }
     let mut steps = vec![Act::Configure { wanted: K3sWanted::Provisional }];
     if database::find_start_blocker(seen).is_some() {

@@ -36,17 +36,9 @@ pub(in crate::decide) fn judge_reported_certificate(seen: &Observed, settings: &
         reported.is_some_and(|reported| database::is_same_cluster(seen, settings, reported, certificate))
     };
     if let Some(other) = reports.find(|other| !reports_same_cluster(other)) {
-        let describe = |claim: &Claim| {
-            let cluster = claim.certificate.as_ref().map_or_else(String::new, |reported| {
-                format!("{} of {}", reported.cluster_id.short(), reported.founder_name)
-            });
-            format!("{} reports the cluster {cluster}", claim.name)
-        };
-        let detail = format!("{}, and {}", describe(reporter), describe(other));
-        let next = "this machine joins neither, and creates none. Decide which one stays (muster founding \
-                    show), and make the machines of the other one new nodes: muster reset";
-        return Some(waits(Phase::Parked, Why::new(Rule::CertificateDisputed, detail, next), STEADY_TICK));
+        return Some(waits(Phase::Parked, explain_dispute(reporter, other), STEADY_TICK));
     }
+
     // No peer relies on this machine if it has promised nothing. The same holds while it restores a backup alone,
     // because it does not publish its promises then.
     if record.register == Register::default() || record.restores_alone() {
@@ -60,6 +52,7 @@ pub(in crate::decide) fn judge_reported_certificate(seen: &Observed, settings: &
         }
         return Some(store_certificate(seen, certificate.clone()));
     }
+
     // A machine that has promised needs proof: either a quorum of the vote (`settings.founders` machines) confirms
     // the certificate, or the founder that this machine voted for does.
     let confirmations = count_confirmations(seen, settings, certificate);
@@ -73,7 +66,20 @@ pub(in crate::decide) fn judge_reported_certificate(seen: &Observed, settings: &
     if is_vote_in_progress(seen, certificate) {
         return None;
     }
-    Some(waits(Phase::Seeking, explain_unconfirmed(seen, settings)?, WAITING_TICK))
+    explain_unconfirmed(seen, settings).map(|why| waits(Phase::Seeking, why, WAITING_TICK))
+}
+
+fn explain_dispute(one: &Claim, other: &Claim) -> Why {
+    let describe = |claim: &Claim| {
+        let cluster = claim.certificate.as_ref().map_or_else(String::new, |reported| {
+            format!("{} of {}", reported.cluster_id.short(), reported.founder_name)
+        });
+        format!("{} reports the cluster {cluster}", claim.name)
+    };
+    let detail = format!("{}, and {}", describe(one), describe(other));
+    let next = "this machine joins neither, and creates none. Decide which one stays (muster founding show), and \
+                make the machines of the other one new nodes: muster reset";
+    Why::new(Rule::CertificateDisputed, detail, next)
 }
 
 /// The peers that report a chosen certificate of this era.
@@ -115,8 +121,22 @@ fn has_witness(seen: &Observed, certificate: &Certificate) -> bool {
 /// An election has a limited number of voters. The voters in this machine's ledger (`record.heard`) take some of the
 /// places. Strangers may fill only the rest, because a forger can invent any number of them.
 fn count_confirmations(seen: &Observed, settings: &Settings, certificate: &Certificate) -> usize {
-    let reports_as_chosen = |claim: &Claim| claim.certificate.as_deref() == Some(certificate);
-    let voters = seen.heard().filter(|claim| !reports_as_chosen(claim) && claim.era == certificate.era);
+    let reporting = seen.heard().filter(|claim| reports_as_chosen(claim, certificate));
+    let (known_voters, strangers): (Vec<_>, Vec<_>) = reporting
+        .map(|claim| &claim.owner)
+        .chain(list_voters_of_best_ballot(seen, certificate))
+        .partition(|id| seen.record.heard.contains(*id));
+    known_voters.len() + strangers.len().min(count_places_for_strangers(seen, settings, certificate))
+}
+
+fn reports_as_chosen(claim: &Claim, certificate: &Certificate) -> bool {
+    claim.certificate.as_deref() == Some(certificate)
+}
+
+/// The largest set of machines that voted for the certificate under one ballot, and do not report it as chosen yet.
+fn list_voters_of_best_ballot<'a>(seen: &'a Observed, certificate: &Certificate) -> Vec<&'a NodeId> {
+    let voters =
+        seen.heard().filter(|claim| !reports_as_chosen(claim, certificate) && claim.era == certificate.era);
     let registers = voters.filter_map(|claim| Some((&claim.owner, claim.register.as_ref()?)));
     let mut votes: BTreeMap<&Ballot, Vec<&NodeId>> = BTreeMap::new();
     for (owner, register) in registers.chain([(&seen.node.id, &seen.record.register)]) {
@@ -124,12 +144,7 @@ fn count_confirmations(seen: &Observed, settings: &Settings, certificate: &Certi
             votes.entry(&vote.ballot).or_default().push(owner);
         }
     }
-    let voters_of_best_ballot = votes.into_values().max_by_key(Vec::len).unwrap_or_default();
-
-    let reporting = seen.heard().filter(|claim| reports_as_chosen(claim)).map(|claim| &claim.owner);
-    let (known_voters, strangers): (Vec<_>, Vec<_>) =
-        reporting.chain(voters_of_best_ballot).partition(|id| seen.record.heard.contains(*id));
-    known_voters.len() + strangers.len().min(count_places_for_strangers(seen, settings, certificate))
+    votes.into_values().max_by_key(Vec::len).unwrap_or_default()
 }
 
 fn count_places_for_strangers(seen: &Observed, settings: &Settings, certificate: &Certificate) -> usize {
@@ -161,7 +176,7 @@ fn owes_last_vote(seen: &Observed, certificate: &Certificate) -> bool {
 fn is_confirmed_by_own_candidate(seen: &Observed, certificate: &Certificate) -> bool {
     let voted = seen.record.register.voted_certificate() == Some(certificate);
     let founder = seen.peers.peers.get(&certificate.founder);
-    voted && founder.is_some_and(|peer| peer.claim.certificate.as_deref() == Some(certificate))
+    voted && founder.is_some_and(|peer| reports_as_chosen(&peer.claim, certificate))
 }
 
 /// Whether a live machine that takes part in this founding proposes the certificate, or voted for it.

@@ -69,9 +69,8 @@ pub(in crate::decide) fn find_reason_to_wait(seen: &Observed) -> Option<Why> {
 /// Why pods cannot move: this machine has the only copy of their data, no API answers, or the drain is blocked.
 fn find_blocked_pods(seen: &Observed) -> Option<Why> {
     let time_left_text = describe_time_left(seen);
-    if let Some(Objection::HasData(why)) =
-        features::object_to_termination(seen, &format!("it waits for up to {time_left_text}"))
-    {
+    let consequence = format!("it waits for up to {time_left_text}");
+    if let Some(Objection::HasData(why)) = features::object_to_termination(seen, &consequence) {
         return Some(why);
     }
 
@@ -106,7 +105,8 @@ pub(in crate::decide) fn drain_while_waiting(seen: &Observed, plan: &mut Plan) {
 
     let name = &seen.node.name;
     let has_begun = seen.heal.draining.is_some() || seen.heal.drained.as_ref() == Some(name);
-    if has_begun || !is_unattended(seen) || seen.k3s.ready.yes().is_none() {
+    let is_own_node_readable = seen.k3s.ready.yes().is_some();
+    if has_begun || !is_unattended(seen) || !is_own_node_readable {
         return;
     }
 

@@ -34,9 +34,12 @@ impl DepartureTimer {
             self.unfit_successor_seen_at = Some(seen.now);
         }
 
-        let announced_deadline = find_time_limit(seen, requests).map(|period| seen.now + period);
-        // Keep the earliest deadline, because every tick counts the time limit from now.
-        self.deadline = announced_deadline.map(|at| self.deadline.map_or(at, |earlier| earlier.min(at)));
+        self.deadline = match (find_time_limit(seen, requests), self.deadline) {
+            (None, _) => None,
+            (Some(limit), None) => Some(seen.now + limit),
+            // Keep the earliest deadline, because every tick counts the time limit from now.
+            (Some(limit), Some(earlier)) => Some(earlier.min(seen.now + limit)),
+        };
         // A notice sets no deadline only while a hook delays the termination.
         self.is_held_by_hook = requests.notice.is_some() && self.deadline.is_none();
         self.is_powering_off = is_powering_off(requests);
@@ -59,11 +62,13 @@ fn is_powering_off(requests: &Requests) -> bool {
 /// How long the machine runs on after its termination is announced; `None` if there is no fixed limit.
 fn find_time_limit(seen: &Observed, requests: &Requests) -> Option<Duration> {
     let group = &seen.discovery.group;
-    let shutdown_limit = is_powering_off(requests).then(|| group.shutdown_period.unwrap_or(POWER_OFF_PERIOD));
-
-    let is_notice_counting_down = requests.notice.is_some() && !group.is_held_by_termination_hook;
-    let rest_of_notice_period = group.notice_period.map(|period| period.saturating_sub(NOTICE_LATENCY));
-    let notice_limit = is_notice_counting_down.then(|| rest_of_notice_period.unwrap_or(POWER_OFF_PERIOD));
-
-    shutdown_limit.into_iter().chain(notice_limit).chain(group.hook_expires_in).min()
+    let mut limits = Vec::from_iter(group.hook_expires_in);
+    if is_powering_off(requests) {
+        limits.push(group.shutdown_period.unwrap_or(POWER_OFF_PERIOD));
+    }
+    if requests.notice.is_some() && !group.is_held_by_termination_hook {
+        let rest_of_notice_period = group.notice_period.map(|period| period.saturating_sub(NOTICE_LATENCY));
+        limits.push(rest_of_notice_period.unwrap_or(POWER_OFF_PERIOD));
+    }
+    limits.into_iter().min()
 }

@@ -59,7 +59,8 @@ pub(in crate::decide) fn plan_healing(case: &Case<'_>, plan: &mut Plan) {
         return;
     }
     if let Some(why) = take_over::explain_membership_freeze(seen) {
-        return plan.why.push(why);
+        plan.why.push(why);
+        return;
     }
     let (Known::Yes(members), Known::Yes(nodes)) = (&seen.k3s.members, &seen.heal.nodes) else { return };
     plan.why.extend(nodes.iter().filter_map(|node| report_node_of_old_name(seen, node)));
@@ -103,21 +104,28 @@ fn choose(healer: &Healer<'_>) -> Advice {
     }
 
     let advice = HEALING_RULES.iter().find_map(|rule| rule(healer)).unwrap_or_else(|| fill_vacancy(healer));
-    let advice = apply_admission(healer, advice);
-    // The reason for a drain may be gone when it finishes. Do not leave the machine cordoned.
-    let drained = healer.seen.heal.drained.as_deref().and_then(|name| healer.node(name));
-    let needlessly_cordoned = drained.filter(|node| {
-        node.cordoned && node.order.is_none() && !node.deleting && !must_stay_empty(healer, node)
-    });
-    let is_change_over = |node: &&NodeSeen| match &advice.remedy {
+    let mut advice = apply_admission(healer, advice);
+    if let Some(node) = find_needlessly_drained_node(healer, &advice) {
+        advice.remedy = Some(lift_cordon(&node.name));
+    }
+    advice
+}
+
+/// The Node that this process drained last, if it is still cordoned although the reason for the drain is gone.
+fn find_needlessly_drained_node<'a>(healer: &'a Healer<'_>, advice: &Advice) -> Option<&'a NodeSeen> {
+    let name = healer.seen.heal.drained.as_deref()?;
+    let node = healer.node(name)?;
+    if !node.cordoned || node.order.is_some() || node.deleting || must_stay_empty(healer, node) {
+        return None;
+    }
+    let is_change_over = match &advice.remedy {
         None => healer.seen.heal.draining.is_none(),
         Some((_, remedy)) => {
             let (affected_machine, _) = remedy.subject();
             affected_machine != node.name
         }
     };
-    let uncordon = needlessly_cordoned.filter(is_change_over).map(|node| lift_cordon(&node.name));
-    Advice { remedy: uncordon.or(advice.remedy), why: advice.why }
+    is_change_over.then_some(node)
 }
 
 /// Drops a remedy that begins a change, if the admission table forbids it now, and reports the wait. A remedy that
@@ -141,7 +149,8 @@ fn apply_admission(healer: &Healer<'_>, mut advice: Advice) -> Advice {
     let Some(next) = find_admission_hold(healer.seen, operation_of_remedy(healer.seen, remedy)) else {
         return advice;
     };
-    advice.why.push(Why::new(rule, why.detail.clone(), next).about(remedy.subject().0));
+    let (affected_machine, _) = remedy.subject();
+    advice.why.push(Why::new(rule, why.detail.clone(), next).about(affected_machine));
     Advice { remedy: None, ..advice }
 }
 
@@ -171,7 +180,8 @@ fn lift_cordon(name: &str) -> (Why, Remedy) {
 }
 
 fn wait_for_drain(healer: &Healer<'_>) -> Option<Advice> {
-    let detail = format!("{} is being drained", healer.seen.heal.draining.as_ref()?);
+    let name = healer.seen.heal.draining.as_ref()?;
+    let detail = format!("{name} is being drained");
     Some(Advice::wait(Why::new(Rule::Draining, detail, "its pods get a limited time to move away")))
 }
 
@@ -263,47 +273,11 @@ fn is_lost(healer: &Healer<'_>, server: &JudgedServer) -> bool {
     }
 }
 
-/// Follows up an order to become a server: completed, overdue or in progress. Without one, lifts a leftover cordon.
+/// Follows up an order to become a server. Without one, lifts a leftover cordon.
 fn follow_up_orders(healer: &Healer<'_>) -> Option<Advice> {
-    let votes = |name: &str| quorum::has_vote(healer.members, name);
     let nodes = || healer.seen.heal.listed_nodes().filter(|node| !node.deleting);
     if let Some(node) = nodes().find(|node| node.order == Some(Order::Server)) {
-        if votes(&node.name) && node.is_ready() {
-            let detail = format!("{} is a server now", node.name);
-            let why = Why::new(Rule::OrderDone, detail, "its order is removed");
-            return Some(Advice::act(why, Remedy::Settle { name: node.name.clone() }));
-        }
-        if healer.find_departure(&node.name).is_some() {
-            let detail = format!("{} was told to become a server, and is leaving", node.name);
-            let why = Why::new(Rule::SpareFailed, detail, "another machine is tried");
-            return Some(Advice::act(why, Remedy::Withdraw { name: node.name.clone() }));
-        }
-        let waited = healer.joining_for(&node.name);
-        let is_member = quorum::has_member(healer.members, &node.name);
-        // Withdraw the order of a machine that died while joining, or that takes too long, because no other machine
-        // is promoted meanwhile. A learner is never overdue, because etcd removes a slow learner itself.
-        let is_dead = healer.judged.iter().any(|server| server.name == node.name && is_lost(healer, server));
-        let is_learner = is_member && !votes(&node.name);
-        let is_overdue = waited >= healer.settings.healing.promotion_timeout && !is_learner;
-        if is_dead || is_overdue {
-            let what = if is_dead {
-                "is dead"
-            } else if is_member {
-                "it votes and is not Ready"
-            } else {
-                "has not"
-            };
-            let detail =
-                format!("{} was told to become a server {} s ago, and {what}", node.name, waited.as_secs());
-            let why = Why::new(Rule::SpareFailed, detail, "another machine is tried");
-            return Some(Advice::act(why, Remedy::Withdraw { name: node.name.clone() }));
-        }
-        // etcd admits nobody while it lists a dead member, so that removal must not wait for this join.
-        if !is_member && healer.judged.iter().any(|server| is_lost(healer, server)) {
-            return None;
-        }
-        let detail = format!("{} has been joining as a server for {} s", node.name, waited.as_secs());
-        return Some(Advice::wait(Why::new(Rule::Promoting, detail, "one change at a time")));
+        return follow_up_promotion(healer, node);
     }
     // `choose` decides when to uncordon the Node that this process drained last.
     let was_drained_last = |node: &&NodeSeen| healer.seen.heal.drained.as_ref() == Some(&node.name);
@@ -316,66 +290,62 @@ fn follow_up_orders(healer: &Healer<'_>) -> Option<Advice> {
     Some(Advice { why: Vec::new(), remedy: Some(lift_cordon(&cordoned.name)) })
 }
 
+/// Completes, withdraws or waits for the order that tells this Node's machine to become a server.
+fn follow_up_promotion(healer: &Healer<'_>, node: &NodeSeen) -> Option<Advice> {
+    let name = &node.name;
+    let has_vote = quorum::has_vote(healer.members, name);
+    if has_vote && node.is_ready() {
+        let why = Why::new(Rule::OrderDone, format!("{name} is a server now"), "its order is removed");
+        return Some(Advice::act(why, Remedy::Settle { name: name.clone() }));
+    }
+
+    // Withdraw the order of a machine that leaves, has died or takes too long, because no other machine is promoted
+    // meanwhile.
+    let withdraw = |detail: String| {
+        let why = Why::new(Rule::SpareFailed, detail, "another machine is tried");
+        Some(Advice::act(why, Remedy::Withdraw { name: name.clone() }))
+    };
+    if healer.find_departure(name).is_some() {
+        return withdraw(format!("{name} was told to become a server, and is leaving"));
+    }
+    let waited = healer.joining_for(name);
+    let seconds = waited.as_secs();
+    if healer.judged.iter().any(|server| server.name == *name && is_lost(healer, server)) {
+        return withdraw(format!("{name} was told to become a server {seconds} s ago, and is dead"));
+    }
+    let is_member = quorum::has_member(healer.members, name);
+    // A learner is never overdue, because etcd removes a slow learner itself.
+    let is_learner = is_member && !has_vote;
+    if waited >= healer.settings.healing.promotion_timeout && !is_learner {
+        let outcome = if is_member { "it votes and is not Ready" } else { "has not" };
+        return withdraw(format!("{name} was told to become a server {seconds} s ago, and {outcome}"));
+    }
+
+    // etcd admits nobody while it lists a dead member, so that removal must not wait for this join.
+    if !is_member && healer.judged.iter().any(|server| is_lost(healer, server)) {
+        return None;
+    }
+    let detail = format!("{name} has been joining as a server for {seconds} s");
+    Some(Advice::wait(Why::new(Rule::Promoting, detail, "one change at a time")))
+}
+
 /// Finds a lost server and decides whether to remove it now.
 fn remove_lost_server(healer: &Healer<'_>) -> Option<Advice> {
     // Report the wait of every server, and not just the first, because any of them may need an operator.
     let mut waiting = Vec::new();
     for server in healer.judged {
-        let (age, name) = (healer.verdict_age(server), &server.name);
-        let what = match server.verdict {
-            Verdict::Gone => "has been gone",
-            Verdict::Dead => "has been silent and not Ready",
-            Verdict::Failing if age >= START_TIME => "has not served",
-            _ => continue,
-        };
-        let diagnosis =
-            format!("{name} {what} for {} s ({})", age.as_secs(), server.evidence.lines().join("; "));
-        let wants_to_rejoin = healer.live().any(|claim| claim.name == *name && waits_to_rejoin(claim));
-        let has_spare = !healer.spares().is_empty();
-        // Removing a dead member gains nothing by itself, and its machine may return. So it needs a surplus or a
-        // replacement. Any joining server counts, because etcd admits it only once all dead members are removed.
-        let replaceable = healer.voter_count() > healer.wanted_servers()
-            || wants_to_rejoin
-            || (has_spare && !healer.seen.condition.are_orders_ignored)
-            || !healer.joining_servers(|peer| peer.live).is_empty();
-        if !is_lost(healer, server) {
-            let next = if !has_spare && !replaceable {
-                "it remains a member, because no machine can take its place. For the cause, run there: muster why".to_owned()
-            } else if server.verdict == Verdict::Failing {
-                let limit = damage::time_to_serve(healer.seen, healer.settings).as_secs();
-                format!("replaced after {limit} s. For the cause, run there: muster why")
-            } else {
-                format!("replaced after {} s without a sign of life", healer.settings.healing.grace.as_secs())
-            };
-            let next = pause::advise_if_paused(healer.seen).unwrap_or(next.into());
-            waiting.push(Why::new(Rule::ServerSilent, diagnosis, next).about(name));
+        let Some(diagnosis) = diagnose(healer, server) else { continue };
+        if let Some(why) = find_reason_to_keep(healer, server, &diagnosis) {
+            waiting.push(why.about(&server.name));
             continue;
         }
-        if !replaceable {
-            let next = if has_spare {
-                "it remains a member, because no spare can be promoted until the admission policy is in force: \
-                 docs/security.md#orders-on-nodes"
-            } else {
-                "it remains a member until a machine can take its place. To add one: muster invite | ssh root@ADDRESS sh"
-            };
-            waiting.push(Why::new(Rule::NoSpare, diagnosis, next).about(name));
-            continue;
-        }
-        if let Some(other) = find_blocking_removal(healer, server) {
-            let next = format!(
-                "it stays while the deletion of the Node {other} hangs: kubectl get node {other} -o yaml. \
-                 Only if {name} is destroyed: muster recover --destroyed {name}"
-            );
-            waiting.push(Why::new(Rule::Removing, diagnosis, next).about(name));
-            continue;
-        }
-        if let Err(refusal) = healer.allows(&MemberChange::RemoveDead(name)) {
-            let why = Why::new(
+        if let Err(refusal) = healer.allows(&MemberChange::RemoveDead(&server.name)) {
+            let detail = format!("{diagnosis}; {refusal}");
+            return Some(Advice::wait(Why::new(
                 Rule::RemovalRefused,
-                format!("{diagnosis}; {refusal}"),
+                detail,
                 "nothing is removed meanwhile",
-            );
-            return Some(Advice::wait(why));
+            )));
         }
         match plan_removal(healer, server, diagnosis) {
             Ok(advice) => return Some(advice),
@@ -384,6 +354,62 @@ fn remove_lost_server(healer: &Healer<'_>) -> Option<Advice> {
     }
     // Change nothing else while a member is silent.
     (!waiting.is_empty()).then_some(Advice { why: waiting, remedy: None })
+}
+
+/// Describes a server that is gone, dead or failing, with the evidence. `None` for any other server.
+fn diagnose(healer: &Healer<'_>, server: &JudgedServer) -> Option<String> {
+    let age = healer.verdict_age(server);
+    let state = match server.verdict {
+        Verdict::Gone => "has been gone",
+        Verdict::Dead => "has been silent and not Ready",
+        Verdict::Failing if age >= START_TIME => "has not served",
+        _ => return None,
+    };
+    Some(format!("{} {state} for {} s ({})", server.name, age.as_secs(), server.evidence.lines().join("; ")))
+}
+
+/// Why a diagnosed server remains a member: it is not lost yet, nothing can replace it, or another removal hangs.
+fn find_reason_to_keep(healer: &Healer<'_>, server: &JudgedServer, diagnosis: &str) -> Option<Why> {
+    let name = &server.name;
+    let wants_to_rejoin = healer.live().any(|claim| claim.name == *name && waits_to_rejoin(claim));
+    let has_spare = !healer.spares().is_empty();
+    // Removing a dead member gains nothing by itself, and its machine may return. So it needs a surplus or a
+    // replacement. Any joining server counts, because etcd admits it only once all dead members are removed.
+    let replaceable = healer.voter_count() > healer.wanted_servers()
+        || wants_to_rejoin
+        || (has_spare && !healer.seen.condition.are_orders_ignored)
+        || !healer.joining_servers(|peer| peer.live).is_empty();
+
+    if !is_lost(healer, server) {
+        let next = if !has_spare && !replaceable {
+            "it remains a member, because no machine can take its place. For the cause, run there: muster why"
+                .to_owned()
+        } else if server.verdict == Verdict::Failing {
+            let limit = damage::time_to_serve(healer.seen, healer.settings).as_secs();
+            format!("replaced after {limit} s. For the cause, run there: muster why")
+        } else {
+            format!("replaced after {} s without a sign of life", healer.settings.healing.grace.as_secs())
+        };
+        let next = pause::advise_if_paused(healer.seen).unwrap_or(next.into());
+        return Some(Why::new(Rule::ServerSilent, diagnosis.to_owned(), next));
+    }
+    if !replaceable {
+        let next = if has_spare {
+            "it remains a member, because no spare can be promoted until the admission policy is in force: \
+             docs/security.md#orders-on-nodes"
+        } else {
+            "it remains a member until a machine can take its place. To add one: muster invite | ssh root@ADDRESS sh"
+        };
+        return Some(Why::new(Rule::NoSpare, diagnosis.to_owned(), next));
+    }
+    if let Some(other) = find_blocking_removal(healer, server) {
+        let next = format!(
+            "it stays while the deletion of the Node {other} hangs: kubectl get node {other} -o yaml. \
+             Only if {name} is destroyed: muster recover --destroyed {name}"
+        );
+        return Some(Why::new(Rule::Removing, diagnosis.to_owned(), next));
+    }
+    None
 }
 
 /// Whether a machine without data waits for its old member to be removed. A member whose node password is refused

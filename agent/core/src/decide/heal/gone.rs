@@ -1,7 +1,6 @@
-//! Deletes the Nodes of machines that are gone, because k3s never does, and each Node holds a range of the pod
-//! network. An instance is a machine's identity in its cloud. This file also records the instance on the Node,
-//! lists the instances to ask the cloud about, and marks the Nodes of terminated agents as unreachable. The healer
-//! is the one server that may delete Nodes.
+//! Finds out which machines are gone, and deletes their Nodes, because k3s never does and each Node holds a range of
+//! the pod network. Only the healer (the server with the healing Lease) deletes Nodes. An instance is a machine's
+//! identity in its cloud, by which Muster asks the cloud whether the machine is terminated.
 //!
 //! Nodes come from two sources. `listed_nodes` are those that are read regularly, such as the servers'.
 //! `silent_nodes` are those whose kubelet had stopped reporting in the healer's last list of all Nodes. An agent is
@@ -34,15 +33,22 @@ pub(in crate::decide) fn record_instance(seen: &Observed) -> Option<Act> {
 /// The instances whose fate this machine needs to know.
 pub fn instances_to_look_up(seen: &Observed) -> BTreeSet<Instance> {
     let heal = &seen.heal;
+    let silent_peers = || seen.claims().filter(|(_, is_live)| !is_live).map(|(claim, _)| claim);
+    let silent_servers = || silent_peers().filter(|claim| claim.role == Role::Server);
     let mut wanted = BTreeSet::new();
 
     if seen.record.is_member_server() {
-        let is_healer = heal.holds_healer_lease(seen.now);
-        let silent = seen.claims().filter(|(claim, live)| !live && (is_healer || claim.role == Role::Server));
-        wanted.extend(silent.filter_map(|(claim, _)| claim.instance.clone()));
+        if heal.holds_healer_lease(seen.now) {
+            wanted.extend(silent_peers().filter_map(|claim| claim.instance.clone()));
+        } else {
+            wanted.extend(silent_servers().filter_map(|claim| claim.instance.clone()));
+        }
 
-        let nodes = heal.listed_nodes().filter(|node| node.is_kubelet_silent()).chain(heal.silent_nodes());
-        wanted.extend(nodes.chain(heal.overdue_agents()).filter_map(|node| node.instance.clone()));
+        let silent_listed_nodes = heal.listed_nodes().filter(|node| node.is_kubelet_silent());
+        let suspect_nodes = silent_listed_nodes.chain(heal.silent_nodes()).chain(heal.overdue_agents());
+        wanted.extend(suspect_nodes.filter_map(|node| node.instance.clone()));
+
+        // The instances that features ask about.
         wanted.extend(seen.condition.instances_to_look_up.iter().cloned());
 
         // The healer announces gone machines in `departed`. A machine that only polls, and does not gossip, may
@@ -54,16 +60,16 @@ pub fn instances_to_look_up(seen: &Observed) -> BTreeSet<Instance> {
     // In an outage, the fate of the servers improves the advice to the operator.
     let is_outage = !seen.serves() && !seen.live().any(Claim::serves);
     if is_outage && seen.live().count() <= MAX_ASKING_PEERS {
-        let silent = seen.claims().filter(|(claim, live)| !live && claim.role == Role::Server);
-        wanted.extend(silent.filter_map(|(claim, _)| claim.instance.clone()));
+        wanted.extend(silent_servers().filter_map(|claim| claim.instance.clone()));
     }
 
     wanted.extend(loss::list_missing_instances(seen).cloned());
+
     // An automatic recovery resets etcd only after waiting for each server that was live when it began (`awaited`).
-    if matches!(seen.record.data, Data::Recovering { .. }) {
-        wanted.extend(
-            seen.record.last_given_up().into_iter().flat_map(|recovery| recovery.awaited.keys().cloned()),
-        );
+    if matches!(seen.record.data, Data::Recovering { .. })
+        && let Some(recovery) = seen.record.last_given_up()
+    {
+        wanted.extend(recovery.awaited.keys().cloned());
     }
 
     wanted
@@ -111,7 +117,7 @@ pub(super) fn delete_node(seen: &Observed, silence_limit: Option<Duration>) -> O
     abandoned.find_map(|node| {
         let cause = find_confirmed_destruction(seen, node)
             .or_else(|| find_recovery_declaration(seen, node))
-            .or_else(|| find_long_silence(seen, node, silence_limit?))?;
+            .or_else(|| find_long_silence(seen, node, silence_limit))?;
         let why =
             Why::new(Rule::MachineGone, format!("{} is gone: {cause}", node.name), "its Node is deleted");
         Some((why, Remedy::Forget { name: node.name.clone(), uid: node.uid.clone() }))
@@ -119,7 +125,7 @@ pub(super) fn delete_node(seen: &Observed, silence_limit: Option<Duration>) -> O
 }
 
 /// The cause for deleting a Node that is marked as destroyed. Kubernetes must first have been told to free its
-/// volumes (`freed`, the out-of-service taint), because the taint frees them minutes sooner than a deletion.
+/// volumes (`is_freed`, the out-of-service taint), because the taint frees them minutes sooner than a deletion.
 fn find_confirmed_destruction(seen: &Observed, node: &NodeSeen) -> Option<String> {
     if !node.volume_state.is_declared_destroyed || !node.volume_state.is_freed {
         return None;
@@ -127,8 +133,9 @@ fn find_confirmed_destruction(seen: &Observed, node: &NodeSeen) -> Option<String
 
     let has_waited = seen.age(seen.heal.since.freed.get(&node.uid).copied()) >= VOLUME_RELEASE_TIMEOUT;
     match GoneProof::from_cloud(&seen.heal, node) {
-        Some(proof) => (has_waited || !node.volume_state.has_volumes).then(|| proof.to_string()),
-        None => has_waited.then(|| "it was declared destroyed".to_owned()),
+        Some(proof) if has_waited || !node.volume_state.has_volumes => Some(proof.to_string()),
+        None if has_waited => Some("it was declared destroyed".to_owned()),
+        _ => None,
     }
 }
 
@@ -143,17 +150,19 @@ fn find_recovery_declaration(seen: &Observed, node: &NodeSeen) -> Option<String>
         .then(|| "a recovery declared it destroyed".to_owned())
 }
 
-/// The cause for deleting a Node that has been silent for `limit`. The Node of a server that was replaced is
-/// deleted like an agent's, because that machine could return only as an agent.
-fn find_long_silence(seen: &Observed, node: &NodeSeen, limit: Duration) -> Option<String> {
+/// The cause for deleting a Node that has been silent for `limit`, if one is set. The Node of a server that was
+/// replaced is deleted like an agent's, because that machine could return only as an agent.
+fn find_long_silence(seen: &Observed, node: &NodeSeen, limit: Option<Duration>) -> Option<String> {
+    let limit = limit?;
     let silence = seen.age(*seen.heal.since.abandoned.get(&node.uid)?);
     if node.volume_state.has_volumes || silence < limit {
         return None;
     }
 
     // If this machine can look the instance up in its cloud, only the cloud's answer counts, and silence does not.
-    let instances = node.instance.as_ref().zip(seen.heal.instances.own.as_ref());
-    if instances.is_some_and(|(other, own)| other.scope() == own.scope()) {
+    if let (Some(instance), Some(own_instance)) = (&node.instance, &seen.heal.instances.own)
+        && instance.scope() == own_instance.scope()
+    {
         return None;
     }
 

@@ -61,16 +61,18 @@ pub fn require_known<'a, T>(fact: &'a Known<T>, what: &'static str) -> Result<&'
 
 pub fn list_remedy_questions(remedy: &Remedy) -> Vec<Question> {
     match remedy {
-        Remedy::Remove { address, .. } => {
-            address.map(Question::Reach).into_iter().chain([Question::Quorum]).collect()
+        Remedy::Remove { address: Some(address), .. } | Remedy::RemoveMember { address, .. } => {
+            vec![Question::Reach(*address), Question::Quorum]
         }
-        Remedy::RemoveMember { address, .. } => vec![Question::Reach(*address), Question::Quorum],
-        Remedy::Free { name, address, .. } => {
-            address.map(Question::Reach).into_iter().chain([Question::Node(name.clone())]).collect()
+        Remedy::Free { name, address: Some(address), .. } => {
+            vec![Question::Reach(*address), Question::Node(name.clone())]
         }
-        Remedy::Demote { .. } | Remedy::Leave { .. } | Remedy::Resign { .. } | Remedy::Forget { .. } => {
-            vec![Question::Quorum]
-        }
+        Remedy::Free { name, address: None, .. } => vec![Question::Node(name.clone())],
+        Remedy::Remove { address: None, .. }
+        | Remedy::Demote { .. }
+        | Remedy::Leave { .. }
+        | Remedy::Resign { .. }
+        | Remedy::Forget { .. } => vec![Question::Quorum],
         Remedy::Promote { .. }
         | Remedy::DrainSelf { .. }
         | Remedy::Reboot { .. }
@@ -110,6 +112,7 @@ pub fn check_remedy(
     };
     match remedy {
         Remedy::Remove { name, address, .. } => {
+            // Without an address, there is nothing to probe.
             if address.is_some() {
                 require_k3s_down(name)?;
             }
@@ -140,9 +143,10 @@ pub fn check_remedy(
             if node.uid != *uid || !node.is_kubelet_silent() {
                 return Err(Refusal::no(format!("the kubelet of node {name} still reports")));
             }
-            // A machine that refuses connections is up, and its pods may run.
+            // There is no address to probe if the cloud has confirmed the termination, or another machine has it now.
             let probe =
                 if address.is_some() { Some(require_known(reach, "whether it answers")?) } else { None };
+            // A machine that refuses connections is up, and its pods may run.
             match probe {
                 None | Some(Reach::Silent) => Ok(()),
                 Some(Reach::Serves | Reach::Answers | Reach::Refuses) => Err(Refusal::no(format!(

@@ -25,6 +25,22 @@ pub const SETTLE_PERIOD: Duration = Duration::from_secs(8);
 /// retries forever if the Node lacks the metadata for that.
 pub const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How suitable a spare is for promotion. The fields are compared in this order, and the greater rank is better.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SpareRank {
+    /// A new spare first checks whether it could replace a server with its settings.
+    has_passed_settings_check: bool,
+    wants_to_be_server: bool,
+    has_fit_hardware: bool,
+    /// The zone with the fewest servers is best.
+    servers_in_zone: Reverse<usize>,
+    /// Pods with local volumes cannot move away to make room for etcd, and prevent the servers' taints on the Node.
+    has_no_local_volumes: bool,
+    hardware_class: u8,
+    /// The lowest ID breaks a tie.
+    id: Reverse<NodeId>,
+}
+
 /// Exists only once the healer has read etcd's members and their Nodes.
 #[derive(Clone, Copy)]
 pub(in crate::decide) struct Healer<'a> {
@@ -83,8 +99,7 @@ impl Healer<'_> {
         self.seen.live_in(self.certificate)
     }
 
-    /// Agents that may become servers, the best first. One with local volumes ranks lower within its zone, because
-    /// its pods cannot move away to make room for etcd, and they prevent the servers' taints on its Node.
+    /// Agents that may become servers, the best first.
     pub(in crate::decide) fn spares(&self) -> Vec<&Claim> {
         // A Node that is already ordered to become a server, or to reboot, is not available.
         let has_order = |name: &str| self.node(name).is_some_and(|node| node.order.is_some());
@@ -94,14 +109,22 @@ impl Healer<'_> {
         let mut spares: Vec<&Claim> =
             self.live().filter(|claim| is_up_to_date_spare(claim) && !has_order(&claim.name)).collect();
         let zones = self.zones();
-        spares.sort_by_key(|claim| {
-            let (is_fit, zone_rank, hardware_class) = zones.rank(&claim.zone, claim.fitness.class);
-            let rank = (is_fit, zone_rank, !self.has_local_volumes(&claim.name), hardware_class);
-            // A new spare first checks whether it could replace a server with its settings.
-            let has_passed_check = !claim.checks_settings && claim.unusable.is_none();
-            Reverse((has_passed_check, claim.wants == WantedRole::Server, rank, Reverse(claim.owner.clone())))
-        });
+        spares.sort_by_key(|claim| Reverse(self.rank_spare(claim, &zones)));
         spares
+    }
+
+    fn rank_spare(&self, spare: &Claim, zones: &Zones<'_>) -> SpareRank {
+        let (has_fit_hardware, servers_in_zone, hardware_class) =
+            zones.rank(&spare.zone, spare.fitness.class);
+        SpareRank {
+            has_passed_settings_check: !spare.checks_settings && spare.unusable.is_none(),
+            wants_to_be_server: spare.wants == WantedRole::Server,
+            has_fit_hardware,
+            servers_in_zone,
+            has_no_local_volumes: !self.has_local_volumes(&spare.name),
+            hardware_class,
+            id: Reverse(spare.owner.clone()),
+        }
     }
 
     fn has_local_volumes(&self, name: &str) -> bool {
@@ -129,18 +152,27 @@ impl Healer<'_> {
     }
 }
 
-/// Whether a future server that etcd does not list still counts as joining. If it is unreachable (`silent`), it may
-/// be rebooting, so it gets a member's grace period, unless it had finished its join: then etcd has removed it.
+/// Whether a future server that etcd does not list still counts as joining.
 pub fn still_counts_as_joining(
     peer: &Peer,
-    silent: &BTreeMap<NodeId, Instant>,
+    silent_since: &BTreeMap<NodeId, Instant>,
     now: Instant,
     grace: Duration,
 ) -> bool {
-    let since = silent.get(&peer.claim.owner).copied().unwrap_or(now);
-    let had_joined = peer.claim.votes() || peer.claim.phase == Phase::Degraded;
+    if peer.live {
+        return true;
+    }
 
-    peer.live || (!had_joined && now - since < grace)
+    // The phase `Degraded` means that a machine has served before, so it shows a finished join just as a vote does.
+    // If etcd does not list a server that had finished its join, then that server was removed.
+    let had_finished_join = peer.claim.votes() || peer.claim.phase == Phase::Degraded;
+    if had_finished_join {
+        return false;
+    }
+
+    // It may be rebooting in the middle of its join, so it gets the same grace period as a member.
+    let since = silent_since.get(&peer.claim.owner).copied().unwrap_or(now);
+    now - since < grace
 }
 
 /// Machines that are joining as servers, or about to, and that etcd does not list.

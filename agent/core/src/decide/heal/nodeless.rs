@@ -13,8 +13,12 @@ use crate::types::{Rule, Why};
 pub(in crate::decide) const NODELESS_OUTAGE_DELAY: Duration = Duration::from_secs(300);
 /// How long a machine's own Node must be gone before its k3s is restarted: longer than a start takes.
 const RESTART_DELAY: Duration = Duration::from_secs(60);
-/// The wait after a restart that did not bring the Node back, and the time that a first start may take.
-const LONG_RESTART_DELAY: Duration = Duration::from_secs(600);
+/// Replaces `RESTART_DELAY` on a machine that has never served, because a first start may take minutes.
+const FIRST_START_TIMEOUT: Duration = Duration::from_secs(600);
+/// The wait after a restart that did not bring the Node back.
+const RETRY_DELAY: Duration = Duration::from_secs(600);
+/// A missing Node is not reported for this long, because a k3s that is still starting has no Node either.
+const REPORT_DELAY: Duration = Duration::from_secs(15);
 
 /// Restarts k3s after its Node was deleted, because a kubelet registers only at its start.
 pub(in crate::decide) fn restart_if_node_deleted(
@@ -27,36 +31,34 @@ pub(in crate::decide) fn restart_if_node_deleted(
     if role == Role::Server && !seen.k3s.serves() {
         return;
     }
-    let can_restart_safely = role == Role::Agent || seen.others_keep_quorum(certificate, seen.own_members());
+
     let is_first_start = !seen.record.served;
-    let delay = if is_first_start {
-        LONG_RESTART_DELAY
-    } else if can_restart_safely {
+    let missing_for = seen.age(since);
+    let report_delay = if is_first_start { FIRST_START_TIMEOUT } else { REPORT_DELAY };
+    if missing_for < report_delay {
+        return;
+    }
+
+    let restart_delay = if is_first_start {
+        FIRST_START_TIMEOUT
+    } else if role == Role::Agent || seen.others_keep_quorum(certificate, seen.own_members()) {
         RESTART_DELAY
     } else {
         NODELESS_OUTAGE_DELAY
     };
-    let missing_for = seen.age(since);
-    // A k3s that is still starting has no Node either, and a first start may take minutes.
-    let report_after = if is_first_start { delay } else { Duration::from_secs(15) };
-    if missing_for < report_after {
-        return;
-    }
-    let may_retry = seen.heal.restart.restarted_at.is_none_or(|at| seen.age(at) >= LONG_RESTART_DELAY);
+    let has_restarted_recently = seen.heal.restart.restarted_at.is_some_and(|at| seen.age(at) < RETRY_DELAY);
+    let next = if has_restarted_recently {
+        "k3s was restarted for it; tried again after ten minutes"
+    } else if missing_for < restart_delay {
+        "k3s is restarted when this lasts"
+    } else {
+        let switches_release = false;
+        plan.acts.push(Act::Restart { role, next: switches_release });
+        "k3s is restarted; pods keep running"
+    };
     let detail = format!(
         "this machine has had no Node for {} s, and k3s registers one only at its start",
         missing_for.as_secs()
     );
-    if missing_for < delay || !may_retry {
-        let next = if may_retry {
-            "k3s is restarted when this lasts"
-        } else {
-            "k3s was restarted for it; tried again after ten minutes"
-        };
-        plan.why.insert(0, Why::new(Rule::NodeDeleted, detail, next));
-        return;
-    }
-    plan.why.insert(0, Why::new(Rule::NodeDeleted, detail, "k3s is restarted; pods keep running"));
-    let switches_release = false;
-    plan.acts.push(Act::Restart { role, next: switches_release });
+    plan.why.insert(0, Why::new(Rule::NodeDeleted, detail, next));
 }

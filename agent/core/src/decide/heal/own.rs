@@ -60,17 +60,14 @@ pub(in crate::decide) fn give_up_if_servers_full(case: &Case<'_>) -> Option<Rule
     RuleResult::plan(plan_discard_data(&seen.record, Rule::ServersFull, reason, "joins as an agent"))
 }
 
-/// Whether the server of this name is departing, or was when it became unreachable. In that case, too, its successor
-/// keeps the order to become a server. If the place counted as taken, the successor would give up and be promoted
-/// again, forever.
+/// Whether the server of this name is departing, or was departing when it became unreachable. The healer orders a
+/// successor for both. If their place counted as taken, the successor would give up and be promoted again, forever.
 fn frees_its_place(case: &Case<'_>, name: &str) -> bool {
-    let claims = case.seen.claims_in_cluster(case.certificate).filter(|(claim, _)| claim.name == name);
+    let namesakes = || case.seen.claims_in_cluster(case.certificate).filter(|(claim, _)| claim.name == name);
 
-    // Names are reused, so `max` prefers the claim of a live machine to that of a silent one.
-    claims
-        .map(|(claim, is_live)| (is_live, claim.departure.is_some()))
-        .max()
-        .is_some_and(|(_, departs)| departs)
+    // Names are reused, so the claims of silent machines count only if no live machine has the name.
+    let has_live_namesake = namesakes().any(|(_, is_live)| is_live);
+    namesakes().any(|(claim, is_live)| claim.departure.is_some() && (is_live || !has_live_namesake))
 }
 
 /// The voters to save in the ledger, if they changed. Without a quorum etcd cannot list them.
@@ -91,15 +88,21 @@ pub(super) fn report_node_of_old_name(seen: &Observed, node: &NodeSeen) -> Optio
         return None;
     }
     let identity = node.identity.as_deref()?;
-    let own_name = (seen.node.id.as_str() == identity).then_some(&seen.node.name);
-    let name = own_name
-        .or_else(|| seen.live().find(|claim| claim.owner.as_str() == identity).map(|claim| &claim.name))?;
+    let name = if seen.node.id.as_str() == identity {
+        &seen.node.name
+    } else {
+        &seen.live().find(|claim| claim.owner.as_str() == identity)?.name
+    };
     let old = &node.name;
+    if name == old {
+        return None;
+    }
+
     let detail = format!("{name} was called {old} before, and Kubernetes still has the Node {old}");
     let next = format!(
         "check whether a volume is bound to it: kubectl get pv -o yaml. If the name {old} is not there: kubectl delete node {old}"
     );
-    (name != old).then(|| Why::new(Rule::NodeOfOldName, detail, next))
+    Some(Why::new(Rule::NodeOfOldName, detail, next))
 }
 
 /// Frees the volumes of machines that are permanently gone, and deletes their Nodes. This changes no member, so
@@ -111,18 +114,23 @@ pub(in crate::decide) fn clean_up_gone_machines(seen: &Observed, settings: &Sett
         return None;
     }
     let is_healing_on = settings.healing.mode != HealingMode::Off && !seen.is_paused();
-    let deletion =
-        if is_healing_on { gone::delete_node(seen, settings.healing.forget_agents_after) } else { None };
-    // Marking a terminated agent's Node as unreachable lets its pods start elsewhere sooner.
-    let marking = if is_healing_on { gone::mark_silent(seen) } else { None };
-    let (why, remedy) = deletion.or_else(|| volumes::plan_volume_release(seen, is_healing_on)).or(marking)?;
+    let release_volumes = || volumes::plan_volume_release(seen, is_healing_on);
+    let clean_up = if is_healing_on {
+        gone::delete_node(seen, settings.healing.forget_agents_after)
+            .or_else(release_volumes)
+            .or_else(|| gone::mark_silent(seen))
+    } else {
+        // Even with healing off, the volumes of a machine that an operator has declared destroyed are freed.
+        release_volumes()
+    };
+    let (why, remedy) = clean_up?;
     Some((why.clone(), Act::Heal { remedy, why }))
 }
 
 /// Writes this server's identity on its Node, unless it is already there. With an external database, the same write
 /// restores the server label, and so readmits a removed server whose place no other machine has taken.
 pub(in crate::decide) fn mark_own_node(seen: &Observed) -> Option<Act> {
-    // `nodeless` also runs while the Node exists but has lost that label.
+    // If the Node exists, the timer `nodeless` measures how long it has been without the server label.
     let has_lost_label = seen.age(seen.heal.since.nodeless) >= SETTLE_PERIOD;
     let due = match &seen.heal.own.node_identity {
         Known::Yes(id_on_node) => *id_on_node != seen.node.id || has_lost_label,

@@ -22,13 +22,13 @@ pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
         return None;
     }
     // Just after Muster's start, a server that it has not heard yet may well be running, so it counts as alive.
-    let can_judge = |name: &String| {
-        seen.age(seen.watch.muster_started_at) >= FIRST_CONTACT
-            || *name == seen.node.name
-            || seen.live().any(|claim| claim.name == *name)
-    };
-    let judged = voters.iter().filter(|(name, _)| can_judge(name));
-    let missing: Vec<String> = judged.filter_map(|(name, at)| explain_absence(seen, name, *at)).collect();
+    let has_just_started = seen.age(seen.watch.muster_started_at) < FIRST_CONTACT;
+    let is_heard = |name: &String| *name == seen.node.name || seen.live().any(|claim| claim.name == *name);
+    let missing: Vec<String> = voters
+        .iter()
+        .filter(|(name, _)| !has_just_started || is_heard(name))
+        .filter_map(|(name, address)| explain_absence(seen, name, *address))
+        .collect();
     let alive_count = voters.len() - missing.len();
     let needed = majority(voters.len());
     if alive_count >= needed {
@@ -55,27 +55,37 @@ pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
     Some(Why::new(Rule::QuorumLost, detail, next))
 }
 
+/// This server, or a live peer.
+struct LiveServer {
+    address: IpAddr,
+    vote_obstacle: Option<NoVote>,
+}
+
 /// Why the voter of this name and address cannot help to make a quorum; none if it can.
 fn explain_absence(seen: &Observed, name: &str, address: IpAddr) -> Option<String> {
-    // For each live server of this name: its address, and why it cannot vote, if it cannot.
-    let this_server =
-        (name == seen.node.name).then(|| (seen.node.address, seen.find_vote_obstacle(&seen.record)));
-    let others = seen.live().filter(|claim| claim.name == name && claim.role == Role::Server);
-    let live: Vec<_> =
-        this_server.into_iter().chain(others.map(|claim| (claim.address, claim.no_vote))).collect();
-    let can_vote_at_address = live.contains(&(address, None));
-    if can_vote_at_address {
+    let mut namesakes = Vec::new();
+    if name == seen.node.name {
+        let vote_obstacle = seen.find_vote_obstacle(&seen.record);
+        namesakes.push(LiveServer { address: seen.node.address, vote_obstacle });
+    }
+    for claim in seen.live().filter(|claim| claim.name == name && claim.role == Role::Server) {
+        namesakes.push(LiveServer { address: claim.address, vote_obstacle: claim.no_vote });
+    }
+
+    if namesakes.iter().any(|server| server.address == address && server.vote_obstacle.is_none()) {
         return None;
     }
-    let because = match live.first() {
-        None => return Some(describe_silent_server(seen, name, address)),
-        Some((new_address, None)) => &format!("which is at {new_address} now and needs its old address back"),
-        Some((_, Some(NoVote::Removed))) => "which etcd has removed",
-        Some((_, Some(NoVote::DataMissing))) => "whose data is not on its disk",
-        Some((_, Some(NoVote::Damaged))) => "whose data is damaged",
-        Some((_, Some(NoVote::ReadOnly))) => "whose disk is read-only",
-        Some((_, Some(NoVote::Joining))) => "which is joining as a new server",
-        Some((_, Some(NoVote::Unknown))) => "which cannot vote",
+    let Some(server) = namesakes.first() else {
+        return Some(describe_silent_server(seen, name, address));
+    };
+    let because = match server.vote_obstacle {
+        None => &format!("which is at {} now and needs its old address back", server.address),
+        Some(NoVote::Removed) => "which etcd has removed",
+        Some(NoVote::DataMissing) => "whose data is not on its disk",
+        Some(NoVote::Damaged) => "whose data is damaged",
+        Some(NoVote::ReadOnly) => "whose disk is read-only",
+        Some(NoVote::Joining) => "which is joining as a new server",
+        Some(NoVote::Unknown) => "which cannot vote",
     };
     Some(format!("{name} at {address}, {because}"))
 }
@@ -92,26 +102,33 @@ fn format_silence(seen: &Observed, name: &str, address: IpAddr, since: Option<In
     }
 }
 
-/// Reports that this agent sees no server. Gossip also remembers servers that were replaced long ago, so the report
-/// names only those that went silent last, and at most as many as the cluster is configured to have.
-fn report_no_server(seen: &Observed, certificate: &Certificate, wanted_servers: usize) -> Option<Why> {
-    let since = |claim: &Claim| seen.silent_since(claim);
+/// The `count` servers that went silent last, sorted by name. Gossip also remembers servers that were replaced long
+/// ago, and earlier machines of the same name.
+fn list_last_servers<'a>(seen: &'a Observed, certificate: &'a Certificate, count: usize) -> Vec<&'a Claim> {
     let mut latest_by_name: BTreeMap<&str, &Claim> = BTreeMap::new();
     for (claim, _) in seen.claims_in_cluster(certificate).filter(|(claim, _)| claim.role == Role::Server) {
         let latest = latest_by_name.entry(&claim.name).or_insert(claim);
-        if since(latest) < since(claim) {
+        if seen.silent_since(latest) < seen.silent_since(claim) {
             *latest = claim;
         }
     }
-    let mut silent: Vec<&Claim> = latest_by_name.into_values().collect();
-    silent.sort_by_key(|claim| std::cmp::Reverse(since(claim)));
-    silent.truncate(wanted_servers.max(1));
-    silent.sort_by_key(|claim| &*claim.name);
+
+    let mut servers: Vec<&Claim> = latest_by_name.into_values().collect();
+    servers.sort_by_key(|claim| std::cmp::Reverse(seen.silent_since(claim)));
+    servers.truncate(count);
+    servers.sort_by_key(|claim| &*claim.name);
+    servers
+}
+
+/// Reports that this agent sees no server.
+fn report_no_server(seen: &Observed, certificate: &Certificate, wanted_servers: usize) -> Option<Why> {
+    let silent: Vec<String> = list_last_servers(seen, certificate, wanted_servers.max(1))
+        .into_iter()
+        .map(|claim| format_silence(seen, &claim.name, claim.address, seen.silent_since(claim)))
+        .collect();
     if silent.is_empty() {
         return None;
     }
-    let describe = |claim: &&Claim| format_silence(seen, &claim.name, claim.address, since(claim));
-    let silent: Vec<String> = silent.iter().map(describe).collect();
     let detail = format!("no server of the cluster answers: {}", silent.join("; "));
     let next = match seen.datastore() {
         Datastore::Etcd => {

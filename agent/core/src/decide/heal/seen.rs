@@ -108,13 +108,14 @@ impl NodeSeen {
     }
 
     /// Whether the Node must stay, with its labels, taints and pods, when the etcd member of its name is removed.
-    /// It must if `claim` shows that a machine still uses the Node, but not that member. That machine is either the
-    /// Node's server, which has discarded its etcd data, or an agent, which may have been promoted since.
+    /// It must if the machine of `claim` still uses the Node, but not that member.
     pub fn is_kept_for(&self, claim: &Claim) -> bool {
-        // A machine without data may already claim to be a server again. It then asks for its name to be freed.
+        // A machine without etcd data may already claim to be a server again. It then asks for its name to be freed.
         let has_no_data =
             matches!(claim.role, Role::Undecided | Role::Agent) || claim.asks() == Some(Ask::Name);
+        // It is the Node's own server, which has given up its member by discarding its etcd data.
         let has_given_up = self.belongs_to(&claim.owner) && has_no_data;
+        // It registered the Node as an agent, and may have been promoted since.
         let ran_as_agent =
             matches!(claim.role, Role::Server | Role::Agent) && self.is_agent_node_at(claim.address);
 
@@ -292,8 +293,10 @@ impl HealSeen {
     }
 
     pub fn deleting_for(&self, node: &NodeSeen, now: Instant) -> Duration {
-        let since = self.since.deleting.get(&node.uid).filter(|_| node.deleting);
-        since.map_or(Duration::ZERO, |since| now - *since)
+        match self.since.deleting.get(&node.uid) {
+            Some(since) if node.deleting => now - *since,
+            _ => Duration::ZERO,
+        }
     }
 
     /// Whether this node may act as the healer now.
@@ -305,10 +308,12 @@ impl HealSeen {
     /// and no other node may have held it since `self.lease` was read.
     pub fn still_holds_healer_lease(&self, lease: &Known<LeaseHolder>, now: Instant) -> bool {
         let until = |lease: &Known<LeaseHolder>| lease.yes().and_then(|holder| holder.until);
-        // After a renewal, the holder may act for `AUTHORITY_PERIOD` (`until`), and nobody else can take the Lease for
-        // the longer `DURATION`. So if the Lease that was read has not expired yet, no other node has held it.
-        let unbroken =
-            until(&self.lease).is_some_and(|until| now < until + DURATION.saturating_sub(AUTHORITY_PERIOD));
+        let Some(earlier_until) = until(&self.lease) else { return false };
+
+        // After a renewal, the holder may act for `AUTHORITY_PERIOD`, which ends at `until`. Nobody else can take the
+        // Lease for the longer `DURATION`, so until then this node's hold on it is unbroken.
+        let earliest_takeover = earlier_until + DURATION.saturating_sub(AUTHORITY_PERIOD);
+        let unbroken = now < earliest_takeover;
         unbroken && until(lease).is_some_and(|until| now < until)
     }
 }

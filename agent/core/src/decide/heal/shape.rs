@@ -14,10 +14,23 @@ use crate::decide::rules::Case;
 use crate::decide::{change, count_wanted_servers, features};
 use crate::feature::{HealerPhase, HealerSeen};
 use crate::gossip::{Claim, Peer, WantedRole};
-use crate::types::{Rule, Why};
+use crate::types::{NodeId, Rule, Why};
 
 /// How long the number of servers must have been too high before a live one is demoted.
 pub const SURPLUS_DELAY: Duration = Duration::from_secs(30);
+
+/// How much a server is worth keeping. The fields are compared in this order, and the lowest rank is demoted.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ServerRank {
+    has_node: bool,
+    wants_to_be_server: bool,
+    has_fit_hardware: bool,
+    /// The zone with the most servers loses one first.
+    servers_in_zone: Reverse<usize>,
+    hardware_class: u8,
+    /// In a tie, the highest ID is demoted.
+    id: Reverse<NodeId>,
+}
 
 /// Demotes one server when there are more voters than wanted, all of them live.
 pub(super) fn handle_surplus(healer: &Healer<'_>) -> Advice {
@@ -30,20 +43,28 @@ pub(super) fn handle_surplus(healer: &Healer<'_>) -> Advice {
     let nodeless = |name: &str| healer.seen.heal.nodes.yes().is_some() && healer.node(name).is_none();
     let is_live_without_node =
         |name: &str| nodeless(name) && live_voters.iter().any(|claim| claim.name == name);
-    let mut unhealthy = healer.judged.iter().filter(|server| server.verdict != Verdict::Healthy);
-    let is_healthy_enough = unhealthy.all(|server| is_live_without_node(&server.name));
+    let is_healthy_enough = healer
+        .judged
+        .iter()
+        .all(|server| server.verdict == Verdict::Healthy || is_live_without_node(&server.name));
     if wrong_count_for < SURPLUS_DELAY || !is_healthy_enough {
         let next =
             format!("one is demoted when all are healthy and this has lasted {} s", SURPLUS_DELAY.as_secs());
         return Advice::wait(Why::new(Rule::ServersSurplus, detail, next));
     }
-    // Demotion order: a server without a Node, then those without `role = "server"`. Within each group, by
-    // `rank`: a server whose hardware is unfit for etcd, then one in the zone with the most servers, then the one
-    // with the weakest hardware. The highest identity breaks ties.
+
     let zones = healer.zones();
     live_voters.sort_by_key(|claim| {
-        let rank = zones.rank(&claim.zone, claim.fitness.class);
-        (!nodeless(&claim.name), claim.wants == WantedRole::Server, rank, Reverse(claim.owner.clone()))
+        let (has_fit_hardware, servers_in_zone, hardware_class) =
+            zones.rank(&claim.zone, claim.fitness.class);
+        ServerRank {
+            has_node: !nodeless(&claim.name),
+            wants_to_be_server: claim.wants == WantedRole::Server,
+            has_fit_hardware,
+            servers_in_zone,
+            hardware_class,
+            id: Reverse(claim.owner.clone()),
+        }
     });
     for claim in live_voters {
         // The UID is empty if there is no Node. Skip a server whose Node is being deleted, or could not be read.
@@ -62,19 +83,23 @@ pub(super) fn handle_surplus(healer: &Healer<'_>) -> Advice {
     Advice::wait(Why::new(Rule::ServersSurplus, detail, "none of them can be named yet"))
 }
 
-/// Promotes a spare if there are fewer voters than wanted. Otherwise the healer is free, and a feature may
-/// ask it to begin work on another machine, such as the drain before a reboot.
+/// Lets a feature give work to a healer that has none, such as the drain of a machine before its reboot.
+fn ask_features_for_work(healer: &Healer<'_>) -> Advice {
+    let unhealthy_server = healer.judged.iter().find(|server| server.verdict != Verdict::Healthy);
+    let unhealthy_machines = Vec::from_iter(change::list_unhealthy(healer.seen));
+    let phase = HealerPhase::Begin(HealerSeen {
+        unhealthy_server: unhealthy_server.map(|server| &*server.name),
+        unhealthy: &unhealthy_machines,
+        drained: healer.seen.heal.drained.as_deref(),
+    });
+    features::advise_healer(healer.seen, phase).unwrap_or_default()
+}
+
+/// Promotes a spare if there are fewer voters than wanted. Otherwise the healer is free to work for the features.
 pub(super) fn fill_vacancy(healer: &Healer<'_>) -> Advice {
     let voters = healer.voter_count();
     if voters >= healer.wanted_servers() {
-        let unhealthy_server = healer.judged.iter().find(|server| server.verdict != Verdict::Healthy);
-        let unhealthy_machines = Vec::from_iter(change::list_unhealthy(healer.seen));
-        let phase = HealerPhase::Begin(HealerSeen {
-            unhealthy_server: unhealthy_server.map(|server| &*server.name),
-            unhealthy: &unhealthy_machines,
-            drained: healer.seen.heal.drained.as_deref(),
-        });
-        return features::advise_healer(healer.seen, phase).unwrap_or_default();
+        return ask_features_for_work(healer);
     }
     let detail = format!("{voters} of {} servers", healer.wanted_servers());
     // A joining server that is unreachable may be rebooting, so it keeps its place for the grace period.
@@ -116,6 +141,7 @@ pub(in crate::decide) fn is_spare_needed(case: &Case<'_>) -> bool {
     let Case { seen, settings, certificate, .. } = *case;
     let others = || seen.live_in(certificate);
     let other_staying_voters = others().filter(|claim| claim.votes() && !claim.is_departing()).count();
+    // A server looks for a spare among its peers. An agent asks only whether it is a spare itself.
     let has_spare =
         if case.is_server() { others().any(Claim::is_spare) } else { settings.role != WantedRole::Agent };
     let is_staying_server = case.is_server() && seen.heal.since.departure.began_at.is_none();

@@ -70,14 +70,20 @@ impl Evidence {
             format!("asked directly: {reach}"),
             format!("Kubernetes: {node}"),
         ];
-        let etcd = self.etcd.map(|membership| match membership {
-            Membership::Voter => "etcd: voter",
-            Membership::Learner => "etcd: learner",
-            Membership::None => "etcd: no member",
-        });
-        lines.extend(etcd.map(str::to_owned));
-        lines.extend(self.termination_source.iter().map(|by| format!("terminated: {by}")));
-        lines.extend(self.replaced.iter().map(|by| format!("replaced: {by}")));
+        if let Some(membership) = self.etcd {
+            let membership = match membership {
+                Membership::Voter => "voter",
+                Membership::Learner => "learner",
+                Membership::None => "no member",
+            };
+            lines.push(format!("etcd: {membership}"));
+        }
+        if let Some(source) = &self.termination_source {
+            lines.push(format!("terminated: {source}"));
+        }
+        if let Some(reason) = &self.replaced {
+            lines.push(format!("replaced: {reason}"));
+        }
         lines
     }
 }
@@ -162,88 +168,103 @@ fn judge_member(
         None => claim.name == member.node && member.address.is_none_or(|address| address == claim.address),
     };
     let is_self = member.node == own.name && identity.is_none_or(|identity| identity == own.id.as_str());
-    let member_peers: Vec<&Peer> = peers.values().filter(|peer| is_members_machine(&peer.claim)).collect();
-    let is_live_in_gossip = if is_self {
-        Some(true)
-    } else if member_peers.is_empty() {
-        None
-    } else {
-        Some(member_peers.iter().any(|peer| peer.live))
-    };
-    // Look for another machine that has taken the member's address or name.
-    let is_other_machine = |peer: &&Peer| peer.live && !is_members_machine(&peer.claim);
-    // A claimed address counts only if the machine's gossip comes from it.
-    let sends_from_claimed_address = |peer: &&Peer| {
-        let address = peer.claim.address;
-        peer.gossip_address.ip().to_canonical() == address && !seen.unproven_addresses.contains(&address)
-    };
-    let peer_at_same_address = peers
-        .values()
-        .filter(is_other_machine)
-        .filter(sends_from_claimed_address)
-        .find(|peer| member.address == Some(peer.claim.address));
-    let peer_with_same_name =
-        peers.values().filter(is_other_machine).find(|peer| peer.claim.name == member.node);
-    let reach = member.address.and_then(|address| seen.reach.get(&address).copied());
-    // An unknown role from a newer version does not prove that the machine has no server data.
-    let has_no_server_data =
-        |claim: &Claim| matches!(claim.role, Role::Undecided | Role::Agent) && !claim.is_recovering();
-    // A live machine can itself prove that the member's data is gone, in three ways.
-    // 1. It has the identity on the Node, and reports that it has no server data.
-    let live_claims = || member_peers.iter().filter(|peer| peer.live).map(|peer| &*peer.claim);
-    let reports_no_data = identity.is_some() && live_claims().any(has_no_server_data);
-    // 2. It already rejoins as a server, and asks for its name. Without an identity, the Node must be absent or an
-    //    agent's. Several claims may then match by name and address, and each must be without data or joining.
-    let asks_for_name = matches!(seen.nodes, Known::Yes(_))
-        && (identity.is_some() || node.is_none_or(NodeSeen::is_agent_node))
-        && live_claims().any(|claim| claim.asks() == Some(Ask::Name));
-    let joins = |claim: &Claim| claim.role == Role::Server && claim.phase == Phase::Joining;
-    let waits_for_name =
-        asks_for_name && !is_self && live_claims().all(|claim| has_no_server_data(claim) || joins(claim));
-    // 3. The Node has no identity, and its kubelet is silent or an agent's. All live machines with the member's name
-    //    and address report that they have no server data.
-    let runs_agent =
-        |node: &NodeSeen| node.is_agent_node() && live_claims().any(|claim| claim.role == Role::Agent);
-    let is_node_abandoned =
-        node.is_some_and(|node| (node.identity.is_none() && node.is_kubelet_silent()) || runs_agent(node));
-    let live_peers = || member_peers.iter().copied().filter(|peer| peer.live);
-    let namesakes_have_no_data = is_node_abandoned
-        && !is_self
-        && live_peers().next().is_some()
-        && live_peers().all(|peer| has_no_server_data(&peer.claim) && sends_from_claimed_address(&peer));
-    let is_identified_machine_silent = identity.is_some() && is_live_in_gossip != Some(true);
-    let replaced = if is_identified_machine_silent && let Some(peer) = peer_at_same_address {
-        Some(format!("{} at {} is another machine", peer.claim.name, peer.claim.address))
-    } else if reports_no_data {
-        Some("the machine itself reports that it has no server data any more".to_owned())
-    } else if namesakes_have_no_data {
-        Some("the machine of that name and address reports that it has no server data".to_owned())
-    } else if waits_for_name {
-        Some("the machine of that name and address reports that it waits for its name".to_owned())
+    let member_peers = || peers.values().filter(|peer| is_members_machine(&peer.claim));
+    let live_member_peers: Vec<&Peer> = member_peers().filter(|peer| peer.live).collect();
+    let other_live_peers = || peers.values().filter(|peer| peer.live && !is_members_machine(&peer.claim));
+    let is_live = is_self || !live_member_peers.is_empty();
+    let was_ever_heard = is_self || member_peers().next().is_some();
+
+    // Only the identity on the Node can tell the member's machine from another one with its address or name.
+    let is_identified = identity.is_some();
+    let replaced = if is_live {
+        find_report_of_lost_data(seen, node, &live_member_peers, is_self).map(str::to_owned)
+    } else if is_identified {
+        other_live_peers()
+            .find(|peer| member.address == Some(peer.claim.address) && sends_from_claimed_address(seen, peer))
+            .map(|peer| format!("{} at {} is another machine", peer.claim.name, peer.claim.address))
     } else {
         None
     };
+    let has_impostor =
+        is_live && is_identified && other_live_peers().any(|peer| peer.claim.name == member.node);
+
     let membership = if member.learner { Membership::Learner } else { Membership::Voter };
     let evidence = Evidence {
-        is_live_in_gossip,
-        report: live_claims().next().map(OwnReport::of),
-        reach,
+        is_live_in_gossip: was_ever_heard.then_some(is_live),
+        report: live_member_peers.first().map(|peer| OwnReport::of(&peer.claim)),
+        reach: member.address.and_then(|address| seen.reach.get(&address).copied()),
         node: node_ready(seen, node),
         etcd: (member.datastore == Datastore::Etcd).then_some(membership),
-        termination_source: member
-            .address
-            .and_then(|address| seen.terminated.get(&address).cloned())
-            .or_else(|| Some(GoneProof::of_node(seen, node?)?.to_string())),
+        termination_source: find_termination_source(seen, member, node),
         replaced,
     };
-    let is_identified_machine_live = identity.is_some() && is_live_in_gossip == Some(true);
-    let has_impostor = !is_self && is_identified_machine_live && peer_with_same_name.is_some();
     JudgedServer {
         name: member.node.clone(),
         address: member.address,
         verdict: if is_self { Verdict::Healthy } else { verdict(&evidence, has_impostor) },
         evidence,
     }
+}
+
+/// How a member's own machine shows that the member's data is gone, if it does. `live_peers` are those that have the
+/// identity on the member's Node. Without an identity, they are all that have the member's name and address.
+fn find_report_of_lost_data(
+    seen: &HealSeen,
+    node: Option<&NodeSeen>,
+    live_peers: &[&Peer],
+    is_self: bool,
+) -> Option<&'static str> {
+    let identity = node.and_then(|node| node.identity.as_deref());
+    let claims = || live_peers.iter().map(|peer| &*peer.claim);
+    if identity.is_some() && claims().any(has_no_server_data) {
+        return Some("the machine itself reports that it has no server data any more");
+    }
+    if is_self || live_peers.is_empty() {
+        return None;
+    }
+
+    // A match by name and address is weaker, so the Node must agree: its kubelet is silent, or is an agent's.
+    let is_node_without_server = node.is_some_and(|node| {
+        let runs_agent = node.is_agent_node() && claims().any(|claim| claim.role == Role::Agent);
+        identity.is_none() && (node.is_kubelet_silent() || runs_agent)
+    });
+    let proves_no_data =
+        |peer: &&Peer| has_no_server_data(&peer.claim) && sends_from_claimed_address(seen, peer);
+    if is_node_without_server && live_peers.iter().all(proves_no_data) {
+        return Some("the machine of that name and address reports that it has no server data");
+    }
+
+    // The machine may already be joining as a server again, and ask for its name. If the Node has no identity, that
+    // counts only if the Node is absent or an agent's.
+    let are_nodes_read = matches!(seen.nodes, Known::Yes(_));
+    let does_node_agree = are_nodes_read && (identity.is_some() || node.is_none_or(NodeSeen::is_agent_node));
+    let asks_for_name = claims().any(|claim| claim.asks() == Some(Ask::Name));
+    let joins = |claim: &Claim| claim.role == Role::Server && claim.phase == Phase::Joining;
+    if does_node_agree && asks_for_name && claims().all(|claim| has_no_server_data(claim) || joins(claim)) {
+        return Some("the machine of that name and address reports that it waits for its name");
+    }
+    None
+}
+
+/// An unknown role from a newer version does not prove that the machine has no server data.
+fn has_no_server_data(claim: &Claim) -> bool {
+    matches!(claim.role, Role::Undecided | Role::Agent) && !claim.is_recovering()
+}
+
+/// A claimed address counts only if the machine's gossip comes from it.
+fn sends_from_claimed_address(seen: &HealSeen, peer: &Peer) -> bool {
+    let address = peer.claim.address;
+    peer.gossip_address.ip().to_canonical() == address && !seen.unproven_addresses.contains(&address)
+}
+
+fn find_termination_source(seen: &HealSeen, member: &MemberSeen, node: Option<&NodeSeen>) -> Option<String> {
+    if let Some(address) = member.address
+        && let Some(source) = seen.terminated.get(&address)
+    {
+        return Some(source.clone());
+    }
+    let node = node?;
+    GoneProof::of_node(seen, node).map(|proof| proof.to_string())
 }
 
 fn node_ready(seen: &HealSeen, node: Option<&NodeSeen>) -> Known<NodeReady> {

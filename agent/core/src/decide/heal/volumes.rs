@@ -83,17 +83,15 @@ fn release_volumes(seen: &Observed, node: &NodeSeen, proof: GoneProof) -> (Why, 
 
 /// Servers that were replaced because they were silent, and whose Nodes still hold volumes.
 pub fn list_servers_holding_volumes(seen: &Observed) -> Vec<String> {
-    let Some((members, nodes)) = seen.k3s.members.yes().zip(seen.heal.nodes.yes()) else { return Vec::new() };
-    let holding = nodes.iter().filter(|node| {
-        node.server
-            && node.is_kubelet_silent()
-            && node.volume_state.has_volumes
-            && !node.volume_state.is_freed
-    });
-    holding
-        .map(|node| node.name.clone())
-        .filter(|name| !has_member(members, name) && seen.live().all(|claim| claim.name != *name))
-        .collect()
+    let Some(members) = seen.k3s.members.yes() else { return Vec::new() };
+    let was_replaced = |node: &NodeSeen| {
+        let is_name_live = seen.live().any(|claim| claim.name == node.name);
+        node.server && node.is_kubelet_silent() && !has_member(members, &node.name) && !is_name_live
+    };
+    let holds_volumes = |node: &NodeSeen| node.volume_state.has_volumes && !node.volume_state.is_freed;
+
+    let holders = seen.heal.listed_nodes().filter(|node| holds_volumes(node) && was_replaced(node));
+    holders.map(|node| node.name.clone()).collect()
 }
 
 #[cfg(test)]

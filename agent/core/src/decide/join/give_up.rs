@@ -15,8 +15,8 @@ use crate::founding::Certificate;
 use crate::ledger::Record;
 use crate::types::{Datastore, Rule, Why};
 
-/// Added to `healing.patience`, so that the order to become a server is withdrawn before this machine gives up.
-const PATIENCE_MARGIN: Duration = Duration::from_secs(30);
+/// Added to `promotion_timeout`, so that the order to become a server is withdrawn before this machine gives up.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(30);
 
 /// How long a machine that gave up is not chosen again.
 const RETRY_DELAY: Duration = Duration::from_secs(600);
@@ -27,7 +27,7 @@ const GAVE_UP: &str = "this machine could not become a server";
 pub(in crate::decide) fn is_overdue(seen: &Observed, settings: &Settings) -> bool {
     seen.record.is_joining_server()
         && !seen.k3s.votes()
-        && seen.watch.trying_for >= settings.healing.promotion_timeout + PATIENCE_MARGIN
+        && seen.watch.trying_for >= settings.healing.promotion_timeout + TIMEOUT_MARGIN
 }
 
 /// Asks a server for etcd's members, to learn whether this machine votes after all. `seen.members` holds the answer
@@ -74,7 +74,10 @@ pub(in crate::decide) fn give_up_if_overdue(case: &Case<'_>) -> Option<RuleResul
 /// Why this machine gave up, for as long as it is not chosen again.
 pub(in crate::decide) fn explain_giving_up(seen: &Observed) -> Option<Why> {
     let ago = seen.age(seen.watch.gave_up_at?);
-    let time_left = RETRY_DELAY.checked_sub(ago).filter(|time_left| !time_left.is_zero())?;
+    if ago >= RETRY_DELAY {
+        return None;
+    }
+    let time_left = RETRY_DELAY - ago;
     let detail = format!("{GAVE_UP}, {} s ago", ago.as_secs());
     let next = format!("it may be tried again in {} s; `muster log -v` has the cause", time_left.as_secs());
     Some(Why::new(Rule::ServerStartFailed, detail, next))

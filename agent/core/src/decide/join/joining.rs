@@ -57,8 +57,9 @@ pub(in crate::decide) fn decide(case: &Case<'_>) -> Plan {
     {
         plan.acts.push(ask);
     }
-    let promotion = promote_own_learner(case, &plan);
-    plan.acts.splice(0..0, promotion);
+    if let Some(promotion) = promote_own_learner(case, &plan) {
+        plan.acts.insert(0, promotion);
+    }
     plan
 }
 
@@ -177,12 +178,13 @@ fn lets_k3s_start(case: &Case<'_>) -> Option<RuleResult> {
     // Rewrite the configuration of a stalled k3s, because a setting may cause a crash loop with an unknown
     // message.
     let is_stalled = seen.age(seen.watch.stalled_since) >= REWRITE_AFTER;
-    let rewrite = match seen.k3s.configured_server.yes() {
-        Some(server) if is_stalled => Some(configure(certificate, case.role, Some(*server))),
-        _ => None,
-    };
-    let mut plan =
-        plan_k3s_start(case, rewrite.into_iter().chain(removed::ask_members_if_voteless(seen, certificate)));
+    let mut steps = Vec::new();
+    if is_stalled && let Known::Yes(server) = &seen.k3s.configured_server {
+        steps.push(configure(certificate, case.role, Some(*server)));
+    }
+    steps.extend(removed::ask_members_if_voteless(seen, certificate));
+
+    let mut plan = plan_k3s_start(case, steps);
     if seen.find_join_server(certificate).is_none() {
         plan.why.insert(0, server::explain_no_server(seen, certificate));
     }
@@ -254,17 +256,17 @@ fn waits_for_its_name(case: &Case<'_>) -> Option<RuleResult> {
     if !case.is_server() || case.is_k3s_running() || seen.k3s.configuration.yes().is_none() {
         return None;
     }
-    let (why, wake) = match &seen.members {
-        Known::Yes(members) => (roles::explain_held_name(seen, members)?, WAITING_TICK),
-        Known::Absent | Known::Unknown(_) => {
-            let detail = format!("asking {} for the cluster's members", server.name);
-            (Why::new(Rule::AskingMembers, detail, "joins when its name is free"), FAST_TICK)
-        }
+    let steps = [ask_members(server, certificate)];
+    let mut plan = if let Known::Yes(members) = &seen.members {
+        // If the name is free, the next rule applies. Otherwise, ask the servers to remove the old member.
+        let why = roles::explain_held_name(seen, members)?;
+        Plan { asks: Some(Ask::Name), ..acts(Phase::Joining, why, steps, WAITING_TICK) }
+    } else {
+        let detail = format!("asking {} for the cluster's members", server.name);
+        let why = Why::new(Rule::AskingMembers, detail, "joins when its name is free");
+        Plan { asks: seen.k3s.ask_for_name(), ..acts(Phase::Joining, why, steps, FAST_TICK) }
     };
-    let mut plan = acts(Phase::Joining, why, vec![ask_members(server, certificate)], wake);
     plan.why.extend(seen.k3s.reasons());
-    // If the members are known, one of them has this machine's name, so ask the servers to remove that member.
-    plan.asks = seen.members.yes().map(|_| Ask::Name).or(seen.k3s.ask_for_name());
     RuleResult::plan(plan)
 }
 
@@ -274,10 +276,14 @@ fn joins_a_proven_server(case: &Case<'_>) -> Option<RuleResult> {
     let check = Act::Check { address: server.address };
     let plan = match seen.ca_checks.get(&server.address) {
         Some(Known::Yes(ca)) if *ca == certificate.ca_hash => {
-            let start = (!case.is_k3s_running()).then_some(Act::Start { role });
-            // A running agent keeps a lost server's address, because only that shows that k3s needs a restart.
+            // If a running agent's server is lost, its configuration keeps that address for now. Nothing else
+            // would show later that k3s still uses the lost server, and needs a restart.
             let join_address = server::lost_server_of_running_agent(seen, role).unwrap_or(server.address);
-            plan_k3s_start(case, [configure(certificate, role, Some(join_address))].into_iter().chain(start))
+            let mut steps = vec![configure(certificate, role, Some(join_address))];
+            if !case.is_k3s_running() {
+                steps.push(Act::Start { role });
+            }
+            plan_k3s_start(case, steps)
         }
         Some(Known::Yes(ca)) => {
             let detail = format!(
@@ -321,7 +327,8 @@ fn plan_k3s_start(case: &Case<'_>, steps: impl IntoIterator<Item = Act>) -> Plan
     }
 }
 
-/// Puts the reasons of k3s and the gate first, because they are what blocks.
+/// Puts the faults that k3s and the gate report first, because they are what blocks. The join still counts as
+/// healthy if the first fault is only one of k3s's usual waits.
 fn put_faults_first(case: &Case<'_>, mut plan: Plan) -> Plan {
     plan.why.splice(0..0, case.seen.k3s.reasons());
     plan.asks = case.seen.k3s.ask_for_name();

@@ -56,13 +56,13 @@ pub(super) fn decide(seen: &Observed, settings: &Settings, certificate: &Certifi
 /// Plans for a machine that started a provisional cluster as a candidate in the founding vote. If its certificate
 /// was chosen, it is the founder. Otherwise it discards that cluster, or stays a server of an external database.
 fn plan_provisional(seen: &Observed, certificate: &Certificate) -> Plan {
-    if certificate.founder != seen.node.id && seen.datastore() == Datastore::Database {
+    if certificate.founder != seen.node.id {
+        if seen.datastore() == Datastore::Etcd {
+            return discard(seen, explain_not_chosen(certificate));
+        }
         let next = seen.record.with_data(Data::joining(Role::Server, certificate));
         let detail = "the cluster in the database was chosen, and this machine is a server of it";
         return commits(Phase::Joining, Why::new(Rule::CertificateStored, detail, "it joins"), next);
-    }
-    if certificate.founder != seen.node.id {
-        return discard(seen, explain_not_chosen(certificate));
     }
     // This machine is the founder. No machine can have joined it, because its cluster is still provisional. If
     // another server's etcd has run nevertheless (its claim has `voter`), that server has joined a clone of this
@@ -135,6 +135,10 @@ fn plan_newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate
     if let Some(plan) = features::find_wait_at_checkpoint(seen, Checkpoint::StartK3s) {
         return plan;
     }
+    plan_role(seen, settings, certificate)
+}
+
+fn plan_role(seen: &Observed, settings: &Settings, certificate: &Certificate) -> Plan {
     match roles::choose(seen, settings, certificate) {
         Choice::Take(role, why) => {
             commits(Phase::Joining, why, seen.record.with_data(Data::joining(role, certificate)))

@@ -29,6 +29,18 @@ pub(in crate::decide) enum Choice {
     Wait(Why),
 }
 
+/// A newcomer's rank as a candidate for a server's place. The fields are compared in this order, and the greater wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CandidateRank {
+    wants_to_be_server: bool,
+    has_fit_hardware: bool,
+    /// The zone with the fewest servers is best.
+    servers_in_zone: Reverse<usize>,
+    hardware_class: u8,
+    /// The lowest ID breaks a tie.
+    id: Reverse<NodeId>,
+}
+
 /// Chooses the role of a node that holds no data yet.
 pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificate: &Certificate) -> Choice {
     let me = &seen.node.id;
@@ -64,13 +76,13 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
     // A live server, or first server, that is not in the member list yet keeps its place.
     let joining_count = servers().filter(|claim| !has_member(members, &claim.name)).count();
     let taken = members.len() + joining_count;
-    // A first server loses its place if it was removed and the place was filled. As a server it would be
+    // Even a first server becomes an agent if it was removed and its place was filled. As a server it would be
     // demoted again, in an endless loop.
-    if is_first_server && taken < wanted {
-        return take_reserved_place();
-    }
     if taken >= wanted {
         return Choice::Take(Role::Agent, explain_no_vacancy(wanted, taken));
+    }
+    if is_first_server {
+        return take_reserved_place();
     }
     // With an external database, a silent server keeps its place, because it may only be rebooting.
     if let Some(why) = database::find_reserved_place(seen, settings, certificate, taken) {
@@ -99,7 +111,14 @@ fn compete(seen: &Observed, settings: &Settings, certificate: &Certificate, take
     let servers = seen.live().filter(|claim| is_to_be_a_server(claim, certificate));
     let zones = Zones::of(servers.map(|claim| claim.zone.as_str()));
     let rank = |zone: &str, fitness: u8, wants: WantedRole, id: &NodeId| {
-        (wants == WantedRole::Server, zones.rank(zone, fitness), Reverse(id.clone()))
+        let (has_fit_hardware, servers_in_zone, hardware_class) = zones.rank(zone, fitness);
+        CandidateRank {
+            wants_to_be_server: wants == WantedRole::Server,
+            has_fit_hardware,
+            servers_in_zone,
+            hardware_class,
+            id: Reverse(id.clone()),
+        }
     };
     let own_rank = rank(seen.zone(settings), seen.node.fitness, settings.role, &seen.node.id);
     // `eligible` says that a machine may become a server. A machine that is no founder claims that only once it knows
@@ -114,24 +133,23 @@ fn compete(seen: &Observed, settings: &Settings, certificate: &Certificate, take
         .filter(|claim| !certificate.first_servers.contains(&claim.owner))
         .filter(|claim| rank(&claim.zone, claim.fitness.class, claim.wants, &claim.owner) > own_rank)
         .count();
-    let wins_a_place = taken + better_candidates < wanted;
-    if wins_a_place && seen.peers.is_polling {
-        // This machine polls the members instead of gossiping, so the other candidates could not see it take the
-        // place. It waits if the members have invited it to gossip, and otherwise leaves the place to the others.
-        return if seen.peers.is_invited {
-            let detail = format!("{taken} of {wanted} servers, and this machine may take the free place");
-            let next = "it becomes a server if it is the best candidate";
-            Choice::Wait(Why::new(Rule::MembersCall, detail, next))
-        } else {
-            let detail = format!("{taken} of {wanted} servers, and other machines can take the free place");
-            Choice::Take(Role::Agent, Why::new(Rule::ServersFull, detail, "this node joins as an agent"))
-        };
+    if taken + better_candidates >= wanted {
+        return Choice::Take(Role::Agent, explain_no_vacancy(wanted, taken + better_candidates));
     }
-    if wins_a_place {
+    if !seen.peers.is_polling {
         let detail = format!("{taken} of {wanted} servers");
         return Choice::Take(Role::Server, Why::new(Rule::ServerVacancy, detail, "joins as a server"));
     }
-    Choice::Take(Role::Agent, explain_no_vacancy(wanted, taken + better_candidates))
+
+    // This machine polls the members instead of gossiping, so the other candidates could not see it take the
+    // place. It waits if the members have invited it to gossip, and otherwise leaves the place to the others.
+    if seen.peers.is_invited {
+        let detail = format!("{taken} of {wanted} servers, and this machine may take the free place");
+        let next = "it becomes a server if it is the best candidate";
+        return Choice::Wait(Why::new(Rule::MembersCall, detail, next));
+    }
+    let detail = format!("{taken} of {wanted} servers, and other machines can take the free place");
+    Choice::Take(Role::Agent, Why::new(Rule::ServersFull, detail, "this node joins as an agent"))
 }
 
 /// Why this node may not join yet, if a member of its name is still in the list.
@@ -161,6 +179,7 @@ pub(in crate::decide) fn find_server_ahead<'a>(
     seen: &'a Observed,
     certificate: &Certificate,
 ) -> Option<&'a Claim> {
+    // The first servers join in the certificate's order, and all others after them, by ID.
     let queue_position = |id: &NodeId| {
         let position = certificate.first_servers.iter().position(|server| server == id);
         (position.unwrap_or(usize::MAX), id.clone())
@@ -195,23 +214,24 @@ pub(in crate::decide) fn find_reimaged_machine(seen: &Observed) -> Option<(&Clai
     if !frees_names(seen) {
         return None;
     }
-    seen.live().filter(|claim| claim.asks() == Some(Ask::Name)).find_map(|newcomer| {
-        // A dead identity with the same name and address proves that the old machine is gone, not just
-        // unreachable. If no such identity is known, the step's guard checks the address in Kubernetes.
-        let has_dead_predecessor = seen.claims().any(|(old, live)| {
-            !live
-                && old.owner != newcomer.owner
-                && old.name == newcomer.name
-                && old.address == newcomer.address
-        });
-        // While another live machine has the name, skip this newcomer and consider the next one.
-        let is_name_in_use =
-            seen.live().any(|other| other.owner != newcomer.owner && other.name == newcomer.name);
-        // An agent asks for the name while its k3s runs, so the Node of that name may already be its new Node. Gossip
-        // is no proof then: the guard must see that the Node's kubelet is silent, or it could delete the new Node.
-        let is_proven_dead = has_dead_predecessor && matches!(newcomer.role, Role::Undecided | Role::Server);
-        (!is_name_in_use && newcomer.name != seen.node.name).then_some((newcomer, is_proven_dead))
-    })
+    let is_name_in_use = |newcomer: &Claim| {
+        newcomer.name == seen.node.name
+            || seen.live().any(|other| other.owner != newcomer.owner && other.name == newcomer.name)
+    };
+    let newcomer = seen.live().find(|claim| claim.asks() == Some(Ask::Name) && !is_name_in_use(claim))?;
+
+    // A dead identity with the same name and address proves that the old machine is gone, not just unreachable. If
+    // no such identity is known, the step's guard checks the address in Kubernetes.
+    let has_dead_predecessor = seen.claims().any(|(old, is_live)| {
+        !is_live
+            && old.owner != newcomer.owner
+            && old.name == newcomer.name
+            && old.address == newcomer.address
+    });
+    // An agent asks for the name while its k3s runs, so the Node of that name may already be its new Node. Gossip
+    // is no proof then: the guard must see that the Node's kubelet is silent, or it could delete the new Node.
+    let is_proven_dead = has_dead_predecessor && matches!(newcomer.role, Role::Undecided | Role::Server);
+    Some((newcomer, is_proven_dead))
 }
 
 #[cfg(test)]

@@ -152,77 +152,95 @@ pub(in crate::decide) fn explain_no_server(seen: &Observed, certificate: &Certif
         let next = "continues when it serves. To join through another server: muster fold --into NODE";
         return Why::new(Rule::Folding, detail, next);
     }
-    let name = &certificate.founder_name;
-    let address = certificate.founder_address;
+    let is_degraded_server = |claim: &&Claim| claim.role == Role::Server && claim.phase == Phase::Degraded;
+    let degraded_servers: Vec<&Claim> = seen.live_in(certificate).filter(is_degraded_server).collect();
     // An objector is a machine that may hold the cluster's data, and so blocks an annulment.
     let objectors = annul::list_objectors(seen);
-    let is_degraded_server = |claim: &&Claim| claim.role == Role::Server && claim.phase == Phase::Degraded;
-    let degraded_servers: Vec<&str> =
-        seen.live_in(certificate).filter(is_degraded_server).map(|claim| &*claim.name).collect();
-    let quorum_lost =
-        seen.live_in(certificate).filter(is_degraded_server).any(|claim| claim.why == Rule::QuorumLost);
-    let is_founder_live = seen.peers.peers.get(&certificate.founder).is_some_and(|peer| peer.live);
-    if degraded_servers.is_empty() && is_founder_live {
+    let missing = describe_missing(seen, certificate, &objectors.silent);
+    if !degraded_servers.is_empty() {
+        return explain_degraded_servers(&degraded_servers, &missing);
+    }
+
+    let name = &certificate.founder_name;
+    let address = certificate.founder_address;
+    if is_founder_live(seen, certificate) {
         let detail = format!("{name} at {address} created the cluster and is not ready yet");
         return Why::new(Rule::FounderStarting, detail, "joins when its API is ready");
     }
-    let missing = describe_missing(seen, certificate, &objectors.silent);
-    if !degraded_servers.is_empty() {
-        let server_list = degraded_servers.join(", ");
-        if missing.is_empty() && !quorum_lost {
-            let detail = format!("no server of the cluster is healthy; {server_list} is on its way back");
-            return Why::new(Rule::NoServerLive, detail, "joins when one serves");
-        }
-        // No name is missing if a lost server was reimaged, because its machine is live again.
-        let missing = if missing.is_empty() { "see there".to_owned() } else { missing.join("; ") };
-        let detail = format!("{server_list} cannot serve without a quorum; missing: {missing}");
-        let next = format!(
-            "start the missing servers. Only if they are destroyed, run this on {}: muster recover",
-            degraded_servers[0]
-        );
-        return Why::new(Rule::QuorumLost, detail, next);
-    }
-    let is_reimaged_founder = *name == seen.node.name && address == seen.node.address;
     if !objectors.is_nobody() {
-        let lost = if missing.is_empty() {
-            "no server of it is left".to_owned()
-        } else {
-            format!("missing: {}", missing.join("; "))
-        };
-        let start_them_first =
-            if missing.is_empty() { "" } else { "start them. Only if all of them are destroyed, " };
         let annul_command = objectors.format_annul_command(&BTreeSet::new());
-        let start_empty = annul_command.map_or_else(String::new, |command| {
-            format!(". Without a backup its data is lost. To create an empty cluster: {command}")
-        });
-        let next = format!(
-            "{start_them_first}restore the cluster from a backup: muster recover --from latest{start_empty}"
-        );
-        let (rule, detail) = if certificate.founder == seen.node.id {
-            (Rule::NoServerLive, format!("this machine created the cluster, and its data is gone; {lost}"))
-        } else if is_reimaged_founder {
-            let detail = format!("this machine created the cluster before its disk was replaced; {lost}");
-            (Rule::NoServerLive, detail)
-        } else {
-            (Rule::FounderSilent, format!("the cluster was created by {name} at {address}; {lost}"))
-        };
-        return Why::new(rule, detail, next);
+        return explain_lost_cluster(seen, certificate, &missing, annul_command);
     }
-    let annul = "only if that machine was destroyed before another one joined: muster founding annul";
-    if certificate.founder == seen.node.id || is_reimaged_founder {
+    if certificate.founder == seen.node.id || is_reimaged_founder(seen, certificate) {
         let detail = "this machine created the cluster, its data is gone, and no other machine had joined";
         return Why::new(Rule::NoServerLive, detail, "to create a new cluster: muster founding annul");
     }
     let detail = format!("the cluster was created by {name} at {address}, which does not answer");
-    Why::new(Rule::FounderSilent, detail, format!("waits for it; {annul}"))
+    let next =
+        "waits for it; only if that machine was destroyed before another one joined: muster founding annul";
+    Why::new(Rule::FounderSilent, detail, next)
+}
+
+/// Explains a cluster whose live `servers` do not serve. There must be at least one.
+fn explain_degraded_servers(servers: &[&Claim], missing: &[String]) -> Why {
+    let names = servers.iter().map(|claim| claim.name.as_str()).collect::<Vec<_>>().join(", ");
+    let is_quorum_lost = servers.iter().any(|claim| claim.why == Rule::QuorumLost);
+    if missing.is_empty() && !is_quorum_lost {
+        let detail = format!("no server of the cluster is healthy; {names} is on its way back");
+        return Why::new(Rule::NoServerLive, detail, "joins when one serves");
+    }
+
+    // No name is missing if a lost server was reimaged, because its machine is live again.
+    let missing = if missing.is_empty() { "see there".to_owned() } else { missing.join("; ") };
+    let detail = format!("{names} cannot serve without a quorum; missing: {missing}");
+    let next = format!(
+        "start the missing servers. Only if they are destroyed, run this on {}: muster recover",
+        servers[0].name
+    );
+    Why::new(Rule::QuorumLost, detail, next)
+}
+
+/// Explains a cluster that may have held data, and whose servers are all gone or silent.
+fn explain_lost_cluster(
+    seen: &Observed,
+    certificate: &Certificate,
+    missing: &[String],
+    annul_command: Option<String>,
+) -> Why {
+    let (rule, origin) = if certificate.founder == seen.node.id {
+        (Rule::NoServerLive, "this machine created the cluster, and its data is gone".to_owned())
+    } else if is_reimaged_founder(seen, certificate) {
+        (Rule::NoServerLive, "this machine created the cluster before its disk was replaced".to_owned())
+    } else {
+        let founder = format!("{} at {}", certificate.founder_name, certificate.founder_address);
+        (Rule::FounderSilent, format!("the cluster was created by {founder}"))
+    };
+
+    let mut restore = "restore the cluster from a backup: muster recover --from latest".to_owned();
+    if let Some(command) = annul_command {
+        restore += &format!(". Without a backup its data is lost. To create an empty cluster: {command}");
+    }
+
+    if missing.is_empty() {
+        return Why::new(rule, format!("{origin}; no server of it is left"), restore);
+    }
+    let detail = format!("{origin}; missing: {}", missing.join("; "));
+    Why::new(rule, detail, format!("start them. Only if all of them are destroyed, {restore}"))
+}
+
+fn is_founder_live(seen: &Observed, certificate: &Certificate) -> bool {
+    seen.peers.peers.get(&certificate.founder).is_some_and(|peer| peer.live)
+}
+
+fn is_reimaged_founder(seen: &Observed, certificate: &Certificate) -> bool {
+    certificate.founder_name == seen.node.name && certificate.founder_address == seen.node.address
 }
 
 /// Servers that are silent and may hold the cluster's data, with how long they have been silent.
 fn describe_missing(seen: &Observed, certificate: &Certificate, silent: &BTreeSet<String>) -> Vec<String> {
     let is_founder_here = certificate.founder_name == seen.node.name || certificate.founder == seen.node.id;
-    let is_founder_live = seen.peers.peers.get(&certificate.founder).is_some_and(|peer| peer.live);
     let mut names = silent.clone();
-    if !is_founder_live && !is_founder_here {
+    if !is_founder_live(seen, certificate) && !is_founder_here {
         names.insert(certificate.founder_name.clone());
     }
     let since = |name: &String| {

@@ -32,7 +32,7 @@ pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, plan: &mu
             why.next = next.into();
         }
         if settings.backups.restores_automatically() && seen.datastore() == Datastore::Etcd {
-            describe_progress(seen, settings, why);
+            advise_on_automatic_restore(seen, settings, why);
         } else if let Some(Err(ambiguity)) = store(seen).map(StoreContents::find_latest) {
             why.next = format!("{}. Note that {ambiguity}", why.next).into();
         }
@@ -61,7 +61,8 @@ fn warn_of_unknown_instance(seen: &Observed, settings: &Settings) -> Option<Why>
     Some(Why::new(Rule::InstanceUnknown, detail, next))
 }
 
-/// The command for an operator, once so many servers are terminated that starting the others cannot help.
+/// The command for an operator, once so many servers are terminated that starting the others cannot help. A surviving
+/// server judges that by etcd's voters. Any other machine requires that all silent servers are terminated.
 fn advise_command(seen: &Observed, why: &Why) -> Option<String> {
     let mut terminated = BTreeSet::new();
     let mut only_unreachable = BTreeSet::new();
@@ -106,8 +107,8 @@ fn advise_command(seen: &Observed, why: &Why) -> Option<String> {
     Some(format!("the cloud reports {} as terminated. {command}", terminated_names.join(", ")))
 }
 
-/// Says what `backup.restore = "latest"` waits for.
-fn describe_progress(seen: &Observed, settings: &Settings, why: &mut Why) {
+/// Extends the advice with what `backup.restore = "latest"` waits for.
+fn advise_on_automatic_restore(seen: &Observed, settings: &Settings, why: &mut Why) {
     if why.rule == Rule::BackupsFound {
         why.next =
             "start its servers, or fix the network. Only if they are destroyed: muster recover --from latest"
@@ -117,36 +118,48 @@ fn describe_progress(seen: &Observed, settings: &Settings, why: &mut Why) {
         return;
     }
 
+    if let Some(obstacle) = describe_obstacle(seen, settings, why) {
+        why.next = format!("{}. {obstacle}", why.next).into();
+    }
+}
+
+/// What keeps Muster from recovering or restoring the cluster by itself.
+fn describe_obstacle(seen: &Observed, settings: &Settings, why: &Why) -> Option<String> {
     if let Known::Unknown(unread) = &seen.permission.store {
-        why.next =
-            format!("{}. Muster needs the bucket to continue by itself: {}", why.next, unread.cause).into();
-        return;
+        return Some(format!("Muster needs the bucket to continue by itself: {}", unread.cause));
     }
 
     // A server with data needs every other server to answer or be proven gone. Other machines need the cluster to be
     // lost.
-    let loss_proof =
-        if seen.has_server_data_to_lose() { account_for_servers(seen) } else { check_loss(seen, settings) };
-    let knows_own_etcd_revision = seen.has_server_data_to_lose() && seen.heal.own.revision.is_some();
-    let newer_backup = if knows_own_etcd_revision { find_newer_backup(seen) } else { None };
-    let progress = match (loss_proof, &seen.heal.instances.failure, newer_backup) {
-        (Err(Doubt::MayExist(_)), Some(cause), _) => {
-            format!("The cloud cannot be asked about the servers: {cause}")
-        }
-        (Ok(()) | Err(Doubt::RecentHeartbeat(_)), _, Some(backup)) => format!(
+    let has_data = seen.has_server_data_to_lose();
+    let proof = if has_data { account_for_servers(seen) } else { check_loss(seen, settings) };
+
+    // A recent heartbeat only delays the recovery, but a newer backup prevents it.
+    let is_proof_in_sight = matches!(proof, Ok(()) | Err(Doubt::RecentHeartbeat(_)));
+    let knows_own_etcd_revision = has_data && seen.heal.own.revision.is_some();
+    if is_proof_in_sight
+        && knows_own_etcd_revision
+        && let Some(backup) = find_newer_backup(seen)
+    {
+        return Some(format!(
             "Backup {backup} is newer than this server's data. To use it instead: muster recover --from {backup}"
-        ),
-        (Err(Doubt::RecentHeartbeat(silence)), ..) => format!(
+        ));
+    }
+
+    let Err(doubt) = proof else { return None };
+    if let (Doubt::MayExist(_), Some(cause)) = (&doubt, &seen.heal.instances.failure) {
+        return Some(format!("The cloud cannot be asked about the servers: {cause}"));
+    }
+    match doubt {
+        Doubt::RecentHeartbeat(silence) => Some(format!(
             "Or wait: Muster gives up lost servers {} s after their last heartbeat in the bucket",
             silence.as_secs()
-        ),
-        (Err(Doubt::Unwatched(grace)), ..) => format!(
+        )),
+        Doubt::Unwatched(grace) => Some(format!(
             "Or wait: Muster restores the cluster when this machine has watched its silence for {} s",
             grace.as_secs()
-        ),
-        (Err(Doubt::NoHeartbeat), ..) if why.rule != Rule::BackupsFound => return,
-        (Err(doubt), ..) => format!("Muster does not continue by itself: {doubt}"),
-        (Ok(()), ..) => return,
-    };
-    why.next = format!("{}. {progress}", why.next).into();
+        )),
+        Doubt::NoHeartbeat if why.rule != Rule::BackupsFound => None,
+        _ => Some(format!("Muster does not continue by itself: {doubt}")),
+    }
 }

@@ -172,8 +172,11 @@ pub(super) fn account_for_servers(seen: &Observed) -> Result<(), Doubt> {
 /// Fails if the store also has backups of a restored copy, because only an operator knows which cluster to keep.
 fn check_no_restored_copy(seen: &Observed) -> Result<(), Doubt> {
     let Some(store) = store(seen) else { return Ok(()) };
-    let copy = store.list_rivals().find(|rival| Some(&rival.ca) == store.ca());
-    copy.map_or(Ok(()), |copy| Err(Doubt::RestoredCopy(copy.id.clone())))
+    // A restored copy has the CA of its original.
+    match store.list_rivals().find(|rival| Some(&rival.ca) == store.ca()) {
+        Some(copy) => Err(Doubt::RestoredCopy(copy.id.clone())),
+        None => Ok(()),
+    }
 }
 
 fn check_silence(seen: &Observed, needed: Duration) -> Result<(), Doubt> {
@@ -182,7 +185,8 @@ fn check_silence(seen: &Observed, needed: Duration) -> Result<(), Doubt> {
 
 /// Checks that the cluster that wrote the heartbeat is lost, so that another one may take its place.
 pub(super) fn check_loss(seen: &Observed, settings: &Settings) -> Result<(), Doubt> {
-    let (store, heartbeat) = store(seen).zip(heartbeat(seen)).ok_or(Doubt::NoHeartbeat)?;
+    let store = store(seen).ok_or(Doubt::NoHeartbeat)?;
+    let heartbeat = store.heartbeat.as_ref().ok_or(Doubt::NoHeartbeat)?;
     // Fails if it is ambiguous which backup continues the cluster.
     store.find_latest()?;
     if store.list_all().any(|backup| heartbeat.is_long_before(backup)) {
@@ -192,13 +196,7 @@ pub(super) fn check_loss(seen: &Observed, settings: &Settings) -> Result<(), Dou
         return Err(Doubt::Paused);
     }
     if !needs_proof(seen, settings) {
-        check_no_restored_copy(seen)?;
-        check_silence(seen, UNPROVEN_SILENCE)?;
-        // Count only the silence that this machine has watched, because after a shared outage the servers may be
-        // booting.
-        let watched_silence = seen.age(seen.watch.store_read_since).min(heartbeat.age);
-        let grace = settings.healing.grace;
-        return if watched_silence < grace { Err(Doubt::Unwatched(grace)) } else { Ok(()) };
+        return check_loss_without_cloud(seen, heartbeat, settings.healing.grace);
     }
 
     account_for_servers(seen)?;
@@ -208,7 +206,19 @@ pub(super) fn check_loss(seen: &Observed, settings: &Settings) -> Result<(), Dou
         Role::Agent => false,
         Role::Unknown => true,
     };
-    seen.live().find(may_hold_data).map_or(Ok(()), |claim| Err(Doubt::Survivor(claim.name.clone())))
+    match seen.live().find(may_hold_data) {
+        Some(survivor) => Err(Doubt::Survivor(survivor.name.clone())),
+        None => Ok(()),
+    }
+}
+
+fn check_loss_without_cloud(seen: &Observed, heartbeat: &Heartbeat, grace: Duration) -> Result<(), Doubt> {
+    check_no_restored_copy(seen)?;
+    check_silence(seen, UNPROVEN_SILENCE)?;
+
+    // Count only the silence that this machine has watched, because after a shared outage the servers may be booting.
+    let watched_silence = seen.age(seen.watch.store_read_since).min(heartbeat.age);
+    if watched_silence < grace { Err(Doubt::Unwatched(grace)) } else { Ok(()) }
 }
 
 /// How many machines would take part in a restore before this agent: all new ones, and agents with a lower identity.

@@ -64,7 +64,10 @@ pub(in crate::decide) fn find_lost_era(seen: &Observed) -> Option<u64> {
     let store = store(seen)?;
     let restored_era = match store.pending_restorer() {
         Some((marker, era)) if !is_abandoned(seen, marker) => era,
-        _ => store.next_era().max(find_drill_era(seen).map_or(0, |era| era.saturating_add(1))),
+        _ => {
+            let era_after_drill = find_drill_era(seen).map_or(0, |era| era.saturating_add(1));
+            store.next_era().max(era_after_drill)
+        }
     };
     Some(restored_era - 1)
 }
@@ -79,6 +82,7 @@ fn find_drill_era(seen: &Observed) -> Option<u64> {
     let copies = seen.heard().filter(is_restored_from_file);
     let era = copies.filter_map(|claim| Some(claim.certificate.as_ref()?.era)).max()?;
 
+    // While this machine or a live peer is still in that era, the copy is in use and no finished drill.
     let certificates = seen.live().map(|claim| &claim.certificate).chain([&seen.record.certificate]);
     certificates.flatten().all(|certificate| certificate.era != era).then_some(era)
 }

@@ -3,7 +3,7 @@
 //! One live server, the survivor, resets etcd to itself. The other live servers move their data aside and rejoin.
 //! A "witness" is what one machine reports about its etcd member and its data.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::lost::{check_quorum_lost, find_newest_voter};
 use super::{begin_recovery, heard, is_server_of_cluster, new_decision, own_witness, peer_witnesses};
@@ -14,7 +14,7 @@ use crate::decide::observed::Observed;
 use crate::decide::rules::RuleResult;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
-use crate::ledger::GivenUpServers;
+use crate::ledger::{GivenUpServers, Record};
 use crate::types::recovery::recovery_number;
 use crate::types::{Instance, Rule, Why};
 
@@ -31,41 +31,51 @@ pub(super) fn recover_on_proof(
         return None;
     }
 
-    loss::account_for_servers(seen).ok()?;
-    let terminated = loss::list_gone_servers(seen);
-    let own = own_witness(seen);
-    let voters = seen.voters();
-    let other_witnesses = peer_witnesses(seen, certificate);
-    // `lost` refuses while a silent voter might return, so pass it those that cannot. That includes the voters that
-    // the ledger does not list yet: `account_for_servers` has shown that each is terminated, or is no server.
-    let unrecorded_voters = voters.keys().filter(|name| !seen.record.voters.contains_key(*name));
-    let gone_voters = terminated.iter().chain(unrecorded_voters).cloned().collect();
-    let accepts_return = false;
-    let mut given_up_voters =
-        check_quorum_lost(&own, &voters, &other_witnesses, &gone_voters, accepts_return).ok()?.silent;
-    given_up_voters.retain(|name| terminated.contains(name));
-
-    let has_newest_data = find_newest_voter(&own, &voters, &other_witnesses)?.name == own.name;
-    if given_up_voters.is_empty() || !has_newest_data || admit_now(seen, Operation::Recover).is_err() {
+    let terminated_voters = list_voters_to_give_up(seen, certificate)?;
+    if terminated_voters.is_empty() || admit_now(seen, Operation::Recover).is_err() {
         return None;
     }
 
-    let reason = format!("the cloud reports {} as terminated", given_up_voters.join(", "));
+    // The survivor will wait for each live server by its instance, so all of them must have one.
+    let mut awaited = BTreeMap::new();
+    for server in seen.live_in(certificate).filter(|claim| claim.role == Role::Server) {
+        let instance = server.instance.clone()?;
+        awaited.insert(instance, server.name.clone());
+    }
+
+    let reason = format!("the cloud reports {} as terminated", terminated_voters.join(", "));
     let recovery = new_decision(seen, certificate, &reason);
-    let servers = seen.live_in(certificate).filter(|claim| claim.role == Role::Server);
     let given_up = GivenUpServers {
         cluster: recovery.cluster.clone(),
         recovery: recovery.number,
         destroyed: BTreeSet::new(),
-        awaited: servers
-            .map(|claim| Some((claim.instance.clone()?, claim.name.clone())))
-            .collect::<Option<_>>()?,
+        awaited,
     };
-
+    let record = Record { given_up: Some(given_up), ..Record::clone(&seen.record) };
     let detail = format!("recovery {}: this server survives, and {reason}", recovery.number);
-    let mut plan = begin_recovery(seen, certificate, recovery, detail);
-    plan.commit.as_mut()?.given_up = Some(given_up);
-    RuleResult::plan(plan)
+    RuleResult::plan(begin_recovery(record, recovery, detail))
+}
+
+/// The terminated voters. `None` unless the quorum is proven lost, and this server has the newest data.
+fn list_voters_to_give_up(seen: &Observed, certificate: &Certificate) -> Option<Vec<String>> {
+    if loss::account_for_servers(seen).is_err() {
+        return None;
+    }
+    let own = own_witness(seen);
+    let others = peer_witnesses(seen, certificate);
+    let voters = seen.voters();
+    if find_newest_voter(&own, &voters, &others).is_none_or(|newest| newest.name != own.name) {
+        return None;
+    }
+
+    // `check_quorum_lost` refuses while a silent voter might return, so it is told which cannot. They include the
+    // voters that the ledger does not list yet: `account_for_servers` has shown that each is terminated, or no server.
+    let terminated = loss::list_gone_servers(seen);
+    let unrecorded_voters = voters.keys().filter(|name| !seen.record.voters.contains_key(*name));
+    let gone_voters = terminated.iter().chain(unrecorded_voters).cloned().collect();
+    let may_return = false;
+    let lost = check_quorum_lost(&own, &voters, &others, &gone_voters, may_return).ok()?;
+    Some(lost.silent.into_iter().filter(|name| terminated.contains(name)).collect())
 }
 
 /// Whether the roster lists this server, no backup is newer than its data, and nobody has
@@ -90,7 +100,9 @@ fn has_current_data(seen: &Observed, certificate: &Certificate) -> bool {
 /// have written a roster without the survivor. Machines that cannot reach the survivor would then consider every
 /// server lost, and restore a backup as a second cluster.
 pub(super) fn find_roster_obstacle(seen: &Observed) -> Option<Why> {
-    if seen.record.last_given_up()?.awaited.is_empty() {
+    // Only an automatic recovery with other live servers awaits any.
+    let given_up = seen.record.last_given_up()?;
+    if given_up.awaited.is_empty() {
         return None;
     }
 

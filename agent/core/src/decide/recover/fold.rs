@@ -21,6 +21,7 @@ const PROBE_ADVICE: &str = "it must show the certificate's CA and a list of its 
 pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let request = seen.heal.requests.fold.as_ref()?;
     let is_named = |claim: &&Claim| claim.name == request.into || claim.address.to_string() == request.into;
+    // If several machines match, prefer a voter.
     let Some(server) = seen.live().filter(is_named).max_by_key(|claim| claim.voter == Some(true)) else {
         return refused(format!("{} does not answer", request.into));
     };
@@ -55,7 +56,7 @@ pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> O
             server.name, own_recovery.number, own_recovery.name
         ));
     }
-    refuse_or_probe_server(seen, server, certificate, "the", PROBE_ADVICE)
+    refuse_or_probe_server(seen, server, certificate, "the certificate's", PROBE_ADVICE)
         .or_else(|| join_other_half(seen, server, certificate))
 }
 
@@ -63,13 +64,13 @@ fn refused(cause: String) -> Option<RuleResult> {
     RuleResult::note(Why::new(Rule::FoldRefused, cause, REFUSAL_ADVICE))
 }
 
-/// `None` once the server is serving, and a probe has shown that it has the CA of the birth certificate. In the
-/// messages, `article` precedes the word "certificate", and `advice` is shown during the probe.
+/// `None` once the server is serving, and a probe has shown that it has the CA of the birth certificate. A refusal
+/// calls that CA `expected_ca`, and `advice` is shown during the probe.
 fn refuse_or_probe_server(
     seen: &Observed,
     server: &Claim,
     certificate: &Certificate,
-    article: &str,
+    expected_ca: &str,
     advice: &'static str,
 ) -> Option<RuleResult> {
     if !server.serves() {
@@ -78,7 +79,7 @@ fn refuse_or_probe_server(
     match seen.ca_checks.get(&server.address) {
         Some(Known::Yes(ca)) if *ca == certificate.ca_hash => None,
         Some(Known::Yes(ca)) => {
-            refused(format!("{} serves CA {}, not {article} certificate's", server.name, ca.short()))
+            refused(format!("{} serves CA {}, not {expected_ca}", server.name, ca.short()))
         }
         _ => {
             let why = Why::new(Rule::FoldAsks, format!("asking {} for its CA", server.name), advice);
@@ -124,8 +125,8 @@ fn join_other_half(seen: &Observed, server: &Claim, certificate: &Certificate) -
 /// Moves this machine to a cluster of a later era that replaced its own, such as a restored one.
 fn join_later_era(seen: &Observed, server: &Claim, their_cert: &Arc<Certificate>) -> Option<RuleResult> {
     let advice = "it must show the certificate's CA";
-    if let Some(refusal_or_probe) = refuse_or_probe_server(seen, server, their_cert, "its", advice) {
-        return Some(refusal_or_probe);
+    if let Some(result) = refuse_or_probe_server(seen, server, their_cert, "its certificate's", advice) {
+        return Some(result);
     }
     let reason =
         format!("this machine moves to the cluster of era {}, which {} serves", their_cert.era, server.name);

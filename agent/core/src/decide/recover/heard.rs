@@ -20,7 +20,7 @@ use crate::gossip::recovery_signature::is_signed;
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record, RecoveryStep};
 use crate::types::recovery::recovery_number;
-use crate::types::{Known, Phase, Recovery, Rule, Why};
+use crate::types::{Known, Phase, Recovery, Rule, Unread, Why};
 
 /// A number this high must be forged. Accepting it could leave no number for a real decision.
 const MAX_RECOVERY_NUMBER: u64 = 1 << 32;
@@ -88,18 +88,21 @@ fn voting_servers<'a>(seen: &'a Observed, certificate: &'a Certificate) -> impl 
 /// the voters do not know it.
 fn drop_unproven_decision(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     let accepted = seen.record.recovery.as_ref()?;
+    if seen.has_server_data_to_lose() {
+        return None;
+    }
     // A decision by a known voter is not dropped, unless it is unsigned and the survivor votes without knowing it.
     // Such a decision was made on a copy of the survivor's disk that is gone.
     let is_denial = |claim: &Claim| {
         claim.owner == accepted.survivor && recovery_number(claim.recovery.as_ref()) < accepted.number
     };
     let survivor_denies = accepted.signature.is_empty() && voting_servers(seen, certificate).any(is_denial);
-    let is_trusted = !survivor_denies && knew_survivor_as_voter(&seen.record, certificate, accepted);
-    if seen.has_server_data_to_lose() || is_trusted {
+    if !survivor_denies && knew_survivor_as_voter(&seen.record, certificate, accepted) {
         return None;
     }
-    let voters_decisions = voting_servers(seen, certificate).map(|claim| claim.recovery.as_ref());
-    let latest = voters_decisions.max_by_key(|decision| recovery_number(*decision))?;
+    let best_informed_voter =
+        voting_servers(seen, certificate).max_by_key(|claim| recovery_number(claim.recovery.as_ref()))?;
+    let latest = best_informed_voter.recovery.as_ref();
     if recovery_number(latest) >= accepted.number {
         return None;
     }
@@ -120,53 +123,52 @@ pub(in crate::decide) fn judge_announced_recoveries(
         return RuleResult::plan(plan);
     }
     let accepted = seen.record.recovery.as_ref();
-    let mut credible = Vec::new();
+    let mut trusted = Vec::new();
     let mut rejection = None;
     for announced in list_announced(seen, certificate) {
         match check_trust(seen, certificate, &announced) {
-            Ok(()) => credible.push(announced),
+            Ok(()) => trusted.push(announced),
             // Report the first untrusted decision, but only if it would replace the accepted one.
-            Err(why) if announced.recovery.number > recovery_number(accepted) => {
-                rejection = rejection.or(Some(why))
+            Err(why) if rejection.is_none() && announced.recovery.number > recovery_number(accepted) => {
+                rejection = Some(RuleResult::Note(why));
             }
             Err(_) => {}
         }
     }
-    let Some(first) = credible.first() else { return rejection.map(RuleResult::Note) };
-    let highest = first.recovery.number;
-    let is_live = |announced: &&Announced<'_>| announced.announcers.iter().any(|(_, live)| *live);
+    let Some(highest) = trusted.first().map(|announced| announced.recovery) else { return rejection };
+
     // Different decisions with the highest number are rivals, and only one of them can be followed.
-    let rivals = credible.iter().filter(|announced| announced.recovery.number == highest).filter(is_live);
-    let accepted_if_highest = accepted.filter(|accepted| accepted.number == highest);
-    let rivals: Vec<&Recovery> =
-        rivals.map(|announced| announced.recovery).chain(accepted_if_highest).collect();
-    let mut chosen = first.recovery;
-    if let [one, other, ..] = rivals.as_slice() {
-        match pick_winner(seen, certificate, &rivals) {
-            Some(winner) => chosen = winner,
-            // No rival wins, but this machine is a survivor that has begun to reset etcd, so it finishes. Once its
-            // cluster serves, an operator can keep that cluster or give it up.
-            None if matches!(seen.record.data, Data::Recovering { .. }) && !is_before_etcd_reset(seen) => {
-                return None;
-            }
-            None => {
-                let detail = format!(
-                    "recovery {highest} names {} as the survivor ({}), and {} ({})",
-                    one.name, one.reason, other.name, other.reason
-                );
-                let next = "nothing is changed here; keep one of them: on every machine of the other, muster fold --into the one that \
-                            stays";
-                let why = Why::new(Rule::TwoRecoveries, detail, next);
-                return RuleResult::plan(waits(Phase::Parked, why, STEADY_TICK));
-            }
-        }
-    } else if highest <= recovery_number(accepted) {
-        return rejection.map(RuleResult::Note);
-    }
+    let is_live = |announced: &&Announced<'_>| announced.announcers.iter().any(|(_, live)| *live);
+    let decisions = trusted.iter().filter(is_live).map(|announced| announced.recovery).chain(accepted);
+    let rivals: Vec<&Recovery> = decisions.filter(|decision| decision.number == highest.number).collect();
+    let chosen = match rivals[..] {
+        [one, other, ..] => match pick_winner(seen, certificate, &rivals) {
+            Some(winner) => winner,
+            None => return park_between_rivals(seen, one, other),
+        },
+        _ if highest.number > recovery_number(accepted) => highest,
+        _ => return rejection,
+    };
     if accepted.is_some_and(|accepted| accepted.is_same_decision(chosen)) {
-        return rejection.map(RuleResult::Note);
+        return rejection;
     }
     RuleResult::plan(accept_recovery(seen, chosen))
+}
+
+/// Parks this machine, because neither of two decisions with the same number wins.
+fn park_between_rivals(seen: &Observed, one: &Recovery, other: &Recovery) -> Option<RuleResult> {
+    // A survivor that has begun to reset etcd finishes instead. Once its cluster serves, an operator can keep that
+    // cluster or give it up.
+    if matches!(seen.record.data, Data::Recovering { .. }) && !is_before_etcd_reset(seen) {
+        return None;
+    }
+    let detail = format!(
+        "recovery {} names {} as the survivor ({}), and {} ({})",
+        one.number, one.name, one.reason, other.name, other.reason
+    );
+    let next = "nothing is changed here; keep one of them: on every machine of the other, muster fold --into \
+                the one that stays";
+    RuleResult::plan(waits(Phase::Parked, Why::new(Rule::TwoRecoveries, detail, next), STEADY_TICK))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -268,6 +270,7 @@ fn check_trust(seen: &Observed, certificate: &Certificate, announced: &Announced
         }
         return Ok(());
     }
+    // A machine with nothing to lose follows the voters: it trusts a decision unless a voter does not know of it.
     let servers = || voting_servers(seen, certificate);
     if let Some(server) = servers().find(|claim| recovery_number(claim.recovery.as_ref()) < recovery.number) {
         return reject(&format!("{} votes, and does not know of it", server.name), "nothing is changed");
@@ -284,38 +287,40 @@ fn knew_survivor_as_voter(record: &Record, certificate: &Certificate, recovery: 
         return true;
     }
     let saved_voters = || record.peers.values().filter(|peer| peer.voter);
+    let has_no_saved_voter = saved_voters().next().is_none();
+    let is_first_server = certificate.founder == *survivor || certificate.first_servers.contains(survivor);
+    // If the ledger knows no voters at all, only the certificate can vouch for the survivor.
+    if record.voters.is_empty() {
+        return is_first_server && has_no_saved_voter;
+    }
+
     // The ledger gets the voters' names from etcd, and their identities later, so a power failure may leave a name
     // without an identity. Such a name is trusted if the survivor is one of the certificate's first servers.
-    let is_first_server = certificate.founder == *survivor || certificate.first_servers.contains(survivor);
     let is_name_without_identity =
         record.voters.contains_key(name) && saved_voters().all(|peer| peer.name != *name);
-    // An older Muster's ledger records no identities of voters.
-    let is_known_by_old_ledger = || {
-        saved_voters().next().is_none() && record.peers.get(survivor).is_some_and(|peer| peer.name == *name)
-    };
-    if record.voters.is_empty() {
-        is_first_server && saved_voters().next().is_none()
-    } else {
-        is_name_without_identity && (is_first_server || is_known_by_old_ledger())
-    }
+    // It is also trusted in an older Muster's ledger, which marks no peer as a voter, if the survivor had that name.
+    let is_known_by_old_ledger =
+        has_no_saved_voter && record.peers.get(survivor).is_some_and(|peer| peer.name == *name);
+    is_name_without_identity && (is_first_server || is_known_by_old_ledger)
 }
 
 /// The plan for a trusted decision: save it, and discard a server's data unless that server still has a quorum.
 fn accept_recovery(seen: &Observed, recovery: &Recovery) -> Plan {
-    let (name, highest) = (&recovery.name, recovery.number);
+    let Recovery { name, number, .. } = recovery;
     if recovery.survivor == seen.node.id {
         let detail = format!(
-            "others know of recovery {highest}, in which this server survived, and this disk does not: it is older than that"
+            "others know of recovery {number}, in which this server survived, and this disk does not: it is \
+             older than that"
         );
         let next = "a disk that was rolled back; make this machine a new node: muster reset";
         return waits(Phase::Parked, Why::new(Rule::RecoveryRolledBack, detail, next), STEADY_TICK);
     }
     let is_server = is_server(&seen.record);
-    let mut next = Record::clone(&seen.record);
-    next.recovery = Some(Recovery::clone(recovery));
     if is_server && let Some(plan) = park_if_quorum(seen, recovery) {
         return plan;
     }
+
+    let mut next = Record { recovery: Some(recovery.clone()), ..Record::clone(&seen.record) };
     if recovery.keeps {
         let detail = format!("the cluster of {name} stays, and earlier recoveries are void");
         // A survivor that has reset nothing is still a member, and must not continue and create a second
@@ -327,7 +332,7 @@ fn accept_recovery(seen: &Observed, recovery: &Recovery) -> Plan {
         return commits(unchanged_phase(seen), why, next);
     }
     next.voters.clear();
-    let detail = format!("recovery {highest}: {name} survives ({})", recovery.reason);
+    let detail = format!("recovery {number}: {name} survives ({})", recovery.reason);
     let then = if is_server {
         // In the same write: from this moment on the gate does not let the old member start.
         next.data = Data::Discarding { reason: detail.clone() };
@@ -349,11 +354,6 @@ fn park_if_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     if recovery.restores.is_some() {
         return None;
     }
-    let (name, own_name) = (&recovery.name, &seen.node.name);
-    let report = |detail: String, next: String| {
-        Some(waits(Phase::Parked, Why::new(Rule::RecoveryAgainstQuorum, detail, next), WAITING_TICK))
-    };
-    let votes_now = seen.k3s.votes();
     // `kept_against` is the recovery that an earlier tick found in conflict with this server's quorum.
     let was_recorded =
         seen.record.kept_against.is_some_and(|kept| kept > recovery_number(seen.record.recovery.as_ref()));
@@ -361,54 +361,73 @@ fn park_if_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     // known state.
     let was_removed = seen.k3s.voter.is_unknown() && seen.k3s.has_fault(Rule::K3sRemoved);
     let voted_until_removal = was_removed && seen.watch.was_etcd_voter;
-    let voted_before = !recovery.keeps && (was_recorded || voted_until_removal);
-    match &seen.k3s.voter {
-        // There are two clusters, which is reported below.
-        _ if votes_now || voted_before => {}
-        Known::Yes(_) | Known::Absent => return None,
-        Known::Unknown(_) if was_removed && !seen.watch.was_etcd_voter => return None,
-        Known::Unknown(unread) => {
-            let detail = format!(
-                "{name} recovered the cluster (recovery {}), and Muster cannot tell whether this server's \
-                 etcd has a quorum: {unread}",
-                recovery.number
-            );
-            let next = "this server's data is kept. Continues when Muster can tell, or when k3s is stopped \
-                        here: systemctl stop k3s";
-            return report(detail, next.to_owned());
+    // An earlier quorum does not count against an operator's choice (`keeps`) of the other cluster.
+    let had_quorum = !recovery.keeps && (was_recorded || voted_until_removal);
+
+    if !seen.k3s.votes() && !had_quorum {
+        // If etcd does not answer, it may have a quorum, unless it was removed while it had none.
+        let Known::Unknown(unread) = &seen.k3s.voter else { return None };
+        if was_removed && !voted_until_removal {
+            return None;
         }
+        return Some(waits(Phase::Parked, explain_unknown_quorum(recovery, unread), WAITING_TICK));
     }
-    let listed = seen.k3s.members.yes();
-    if recovery.keeps && listed.is_some_and(|members| has_member(members, name)) {
+    // The cluster that is kept is this server's own.
+    if recovery.keeps && has_member(seen.own_members(), &recovery.name) {
         return None;
     }
-    let members: Vec<&str> = match listed {
+
+    let mut plan = waits(Phase::Parked, explain_two_clusters(seen, recovery), WAITING_TICK);
+    // This finding must survive a restart of k3s or of Muster.
+    if !recovery.keeps && !was_recorded {
+        let record = Record { kept_against: Some(recovery.number), ..Record::clone(&seen.record) };
+        plan.commit = Some(Box::new(record));
+    }
+    Some(plan)
+}
+
+fn explain_unknown_quorum(recovery: &Recovery, unread: &Unread) -> Why {
+    let detail = format!(
+        "{} recovered the cluster (recovery {}), and Muster cannot tell whether this server's etcd has a \
+         quorum: {unread}",
+        recovery.name, recovery.number
+    );
+    let next = "this server's data is kept. Continues when Muster can tell, or when k3s is stopped here: \
+                systemctl stop k3s";
+    Why::new(Rule::RecoveryAgainstQuorum, detail, next)
+}
+
+fn explain_two_clusters(seen: &Observed, recovery: &Recovery) -> Why {
+    let Recovery { name, number, .. } = recovery;
+    let own_name = seen.node.name.as_str();
+    let mut members: Vec<&str> = match seen.k3s.members.yes() {
         Some(members) => members.iter().map(|member| member.node.as_str()).collect(),
         None => seen.record.voters.keys().map(String::as_str).collect(),
     };
-    let others: Vec<&str> = members.into_iter().filter(|node| node != own_name).collect();
-    let side =
-        if others.is_empty() { own_name.clone() } else { format!("{own_name}, {}", others.join(", ")) };
-    let kind = if recovery.keeps { "keeps its cluster" } else { "recovered the cluster alone" };
-    let quorum = if votes_now { "has a quorum, too" } else { "had a quorum at the same time" };
+    // This server is named first.
+    members.retain(|member| *member != own_name);
+    members.insert(0, own_name);
+
+    let action = if recovery.keeps { "keeps its cluster" } else { "recovered the cluster alone" };
+    let quorum = if seen.k3s.votes() { "has a quorum, too" } else { "had a quorum at the same time" };
     let detail = format!(
-        "{name} {kind} (recovery {}), and this server's etcd {quorum}: there are two clusters, and this one's members are {side}",
-        recovery.number
+        "{name} {action} (recovery {number}), and this server's etcd {quorum}: there are two clusters, and \
+         this one's members are {}",
+        members.join(", ")
     );
-    // The command refuses on a server that does not vote.
-    let first =
-        if votes_now { "" } else { "start k3s on its other servers first. When this server votes again: " };
-    let keep = format!(
-        "nothing is changed here; keep one. To keep {name}'s, on every server of this one: muster fold --into {name} --yes. To keep this \
-         one: {first}muster recover --survivor {own_name} --yes, then on {name}: muster fold --into {own_name} --yes"
+
+    // `muster recover` refuses to keep the cluster of a server that does not vote.
+    let precondition = if seen.k3s.votes() {
+        ""
+    } else {
+        "start k3s on its other servers first. When this server votes again: "
+    };
+    let next = format!(
+        "nothing is changed here; keep one. To keep {name}'s, on every server of this one: muster fold \
+         --into {name} --yes. To keep this one: {precondition}muster recover --survivor {own_name} --yes, \
+         then on {name}: muster fold --into {own_name} --yes"
     );
-    let plan = report(detail, keep)?;
-    if recovery.keeps || was_recorded {
-        return Some(plan);
-    }
-    // This finding must survive a restart of k3s or of Muster.
-    let record = Record { kept_against: Some(recovery.number), ..Record::clone(&seen.record) };
-    Some(Plan { commit: Some(Box::new(record)), ..plan })
+    Why::new(Rule::RecoveryAgainstQuorum, detail, next)
 }
 
 /// Reports servers that vote outside the survivor's cluster and do not know of its recovery.

@@ -86,19 +86,17 @@ pub fn find_readdressed_voters<'a>(
     voters: &BTreeMap<String, IpAddr>,
     others: &'a [Witness],
 ) -> BTreeMap<&'a str, (IpAddr, IpAddr)> {
-    let living = others.iter().filter(|witness| witness.is_live_server()).chain([own]);
+    let living = || others.iter().filter(|witness| witness.is_live_server()).chain([own]);
     let mut found = BTreeMap::new();
-    for witness in living {
+    for witness in living() {
         let Some(&listed_address) = voters.get(&witness.name) else { continue };
-        // Of two machines with one name, the one at the listed address is the voter. So its entry overwrites the
-        // other's, and is dropped below as unchanged.
-        if witness.address == listed_address {
-            found.insert(witness.name.as_str(), (listed_address, listed_address));
-        } else {
+        // Of two machines with one name, the one at the listed address is the voter.
+        let is_unchanged =
+            living().any(|server| server.name == witness.name && server.address == listed_address);
+        if !is_unchanged {
             found.entry(witness.name.as_str()).or_insert((listed_address, witness.address));
         }
     }
-    found.retain(|_, (listed_address, current_address)| listed_address != current_address);
     found
 }
 
@@ -205,11 +203,17 @@ impl RecoveryPreview {
         let may_return = true;
         let Lost { silent, living } =
             check_quorum_lost(own, voters, others, &all_destroyed, may_return).unwrap_or_default();
+
+        // The obstacle is what remains if the operator declares nothing.
+        let none_destroyed = BTreeSet::new();
+        let may_return = false;
+        let obstacle = check_quorum_lost(own, voters, others, &none_destroyed, may_return).err();
+
         let moved = find_readdressed_voters(own, voters, others)
             .into_iter()
-            .map(|(name, both)| (name.to_owned(), both));
+            .map(|(name, addresses)| (name.to_owned(), addresses));
         Self {
-            against: check_quorum_lost(own, voters, others, &BTreeSet::new(), false).err(),
+            against: obstacle,
             silent,
             living,
             moved: moved.collect(),
@@ -275,32 +279,45 @@ pub fn check_quorum_lost(
     {
         return Err(NotLost::Newer { name: newest.name.clone(), theirs, own: own_log });
     }
-    // A voter that was removed, or whose place an agent has taken, cannot come back.
-    let cannot_vote_again = |name: &String| {
-        others.iter().any(|witness| {
-            witness.live
-                && witness.never_votes_again
-                && witness.name == *name
-                && voters.get(name) == Some(&witness.address)
-        })
-    };
-    let may_come_back = |name: &&String| !destroyed.contains(*name) && !cannot_vote_again(name);
+
+    let may_come_back =
+        |name: &&String| !destroyed.contains(*name) && !never_votes_again(name, voters, others);
     let unconfirmed: Vec<String> = silent.iter().filter(may_come_back).cloned().collect();
     if !may_return && !unconfirmed.is_empty() {
         return Err(NotLost::Unconfirmed(unconfirmed));
     }
     // An acknowledged entry is in the logs of a majority. The silent voters are given up by now, so this server
     // can lack such an entry unnoticed only if a majority has damaged logs that may be ahead of its own.
-    let may_be_ahead = |witness: &&Witness| {
-        let is_covered = witness.log_end.zip(own.log_end).is_some_and(|(theirs, own)| theirs <= own);
-        witness.live && witness.is_damaged && voters.contains_key(&witness.name) && !is_covered
-    };
-    let ahead: Vec<String> = others.iter().filter(may_be_ahead).map(|witness| witness.name.clone()).collect();
+    let ahead = list_damaged_voters_ahead(own, voters, others);
     if ahead.len() >= majority(voters.len()) && !ahead.iter().all(|name| destroyed.contains(name)) {
         return Err(NotLost::Behind(ahead));
     }
     let living = readdressed.into_iter().chain(startable).filter(|name| *name != own.name).collect();
     Ok(Lost { silent, living })
+}
+
+/// Whether the live machine with this voter's name and address reports that it was removed, or is an agent now.
+fn never_votes_again(name: &str, voters: &BTreeMap<String, IpAddr>, others: &[Witness]) -> bool {
+    let is_the_voter = |witness: &Witness| witness.name == name && voters.get(name) == Some(&witness.address);
+    others.iter().any(|witness| witness.live && witness.never_votes_again && is_the_voter(witness))
+}
+
+/// The live voters whose data is damaged, and whose logs may have entries that this server lacks.
+fn list_damaged_voters_ahead(
+    own: &Witness,
+    voters: &BTreeMap<String, IpAddr>,
+    others: &[Witness],
+) -> Vec<String> {
+    let may_be_ahead = |witness: &Witness| match (witness.log_end, own.log_end) {
+        (Some(their_end), Some(own_end)) => their_end > own_end,
+        _ => true,
+    };
+    others
+        .iter()
+        .filter(|witness| witness.live && witness.is_damaged && voters.contains_key(&witness.name))
+        .filter(|witness| may_be_ahead(witness))
+        .map(|witness| witness.name.clone())
+        .collect()
 }
 
 #[cfg(test)]

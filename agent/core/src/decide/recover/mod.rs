@@ -15,6 +15,7 @@ mod heard;
 pub mod lost;
 mod survivor;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -59,7 +60,7 @@ const RECOVERING: &[RecoveryRule] = &[
     survivor::survives,
     recover_on_request,
     recover_readdressed_only_voter,
-    // A plan of `judge` was taken in `URGENT`, so the remaining rules only return notes.
+    // `URGENT` has already taken any plan of the next rule, so the remaining rules only return notes.
     heard::judge_announced_recoveries,
     heard::report_dispute,
     |seen, _| seen.heal.requests.unreadable_request.clone().map(RuleResult::Note),
@@ -77,7 +78,8 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<RuleResult>
 
     let recovering =
         apply_first(RECOVERING).or_else(|| automatic::recover_on_proof(seen, settings, certificate))?;
-    parked::decide(seen, settings).is_none().then_some(recovering)
+    let is_parked = parked::decide(seen, settings).is_some();
+    if is_parked { None } else { Some(recovering) }
 }
 
 /// The operator's `muster recover` request, unless another decision was made since.
@@ -203,23 +205,28 @@ fn recover_readdressed_only_voter(seen: &Observed, certificate: &Certificate) ->
     if !is_only_server || !seen.seems_removed() {
         return None;
     }
-    let (own, others) = (own_witness(seen), peer_witnesses(seen, certificate));
+    let own = own_witness(seen);
+    let others = peer_witnesses(seen, certificate);
     let (old_address, new_address) =
         *find_readdressed_voters(&own, voters, &others).get(own.name.as_str())?;
     // The check that the quorum is lost must pass without any declaration by an operator.
     let destroyed = Default::default();
     let may_return = false;
-    check_quorum_lost(&own, voters, &others, &destroyed, may_return).ok()?;
+    if check_quorum_lost(&own, voters, &others, &destroyed, may_return).is_err() {
+        return None;
+    }
     if let Err(refusal) = admit_now(seen, Operation::Recover) {
         return refused(refusal.to_string());
     }
 
     let reason = format!("its address was {old_address} and is {new_address}");
     let detail = format!("the address of the only server was {old_address} and is {new_address}");
-    let copy_check = check_for_copy(seen, certificate, old_address, Rule::RecoveryWaitsForGossip, &detail);
-    RuleResult::plan(copy_check.unwrap_or_else(|| {
-        begin_recovery(seen, certificate, new_decision(seen, certificate, &reason), detail)
-    }))
+    if let Some(plan) = check_for_copy(seen, certificate, old_address, Rule::RecoveryWaitsForGossip, &detail)
+    {
+        return RuleResult::plan(plan);
+    }
+    let recovery = new_decision(seen, certificate, &reason);
+    RuleResult::plan(begin_recovery(Record::clone(&seen.record), recovery, detail))
 }
 
 fn recover_on_request(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
@@ -238,9 +245,19 @@ fn recover_on_request(seen: &Observed, certificate: &Certificate) -> Option<Rule
             Recovery { restores: Some(backup.clone()), ..new_decision(seen, certificate, &request.reason) };
         let detail =
             format!("recovery {}: the cluster goes back to backup {backup}, on this server", recovery.number);
-        return RuleResult::plan(begin_recovery(seen, certificate, recovery, detail));
+        return RuleResult::plan(begin_recovery(Record::clone(&seen.record), recovery, detail));
     }
-    let (own, others) = (own_witness(seen), peer_witnesses(seen, certificate));
+    recover_from_own_data(seen, certificate, request)
+}
+
+/// Begins the requested recovery if the quorum is lost, and gives up the other voters.
+fn recover_from_own_data(
+    seen: &Observed,
+    certificate: &Certificate,
+    request: &RecoverRequest,
+) -> Option<RuleResult> {
+    let own = own_witness(seen);
+    let others = peer_witnesses(seen, certificate);
     let Lost { silent, living } =
         match check_quorum_lost(&own, &seen.voters(), &others, &request.destroyed, request.may_return) {
             Ok(lost) => lost,
@@ -265,16 +282,14 @@ fn recover_on_request(seen: &Observed, certificate: &Certificate) -> Option<Rule
         destroyed: destroyed.map(|(id, _)| id.clone()).collect(),
         awaited: Default::default(),
     };
-
-    let mut plan = begin_recovery(seen, certificate, recovery, detail);
-    plan.commit.as_mut()?.given_up = Some(given_up);
-    RuleResult::plan(plan)
+    let record = Record { given_up: Some(given_up), ..Record::clone(&seen.record) };
+    RuleResult::plan(begin_recovery(record, recovery, detail))
 }
 
-fn begin_recovery(seen: &Observed, certificate: &Certificate, recovery: Recovery, detail: String) -> Plan {
-    let mut next = Record::clone(&seen.record);
+/// The plan that adds the decision and its first step to the ledger `next`, and writes that.
+fn begin_recovery(mut next: Record, recovery: Recovery, detail: String) -> Plan {
     next.data = Data::Recovering {
-        cluster: certificate.cluster_id.clone(),
+        cluster: recovery.cluster.clone(),
         number: recovery.number,
         attempt: 1,
         step: RecoveryStep::Fencing,
@@ -335,23 +350,34 @@ pub(super) fn report_changed_addresses(seen: &Observed, certificate: &Certificat
         format!("{} of {} servers have new addresses", moved.len(), voters.len())
     };
     let detail = format!("{who}, and etcd looks for them at the old ones: {}", list.join(", "));
+    let next = format!(
+        "give them their old addresses back, or keep the new ones: {}",
+        advise_on_keeping_addresses(&own, voters, &others)
+    );
+    Some(Why::new(Rule::ServersRenumbered, detail, next))
+}
+
+/// How the operator can keep the new addresses: by a recovery on the server with the newest data.
+fn advise_on_keeping_addresses(
+    own: &Witness,
+    voters: &BTreeMap<String, IpAddr>,
+    others: &[Witness],
+) -> String {
     let is_live_server =
         |name: &str| others.iter().any(|peer| peer.live && peer.could_vote && peer.name == name);
     let is_silent = |name: &&str| *name != own.name && !is_live_server(name);
     let silent: Vec<&str> = voters.keys().map(String::as_str).filter(is_silent).collect();
-    let choice = "give them their old addresses back, or keep the new ones";
-    let next = if !silent.is_empty() {
-        let them = silent.join(", ");
-        format!(
-            "{choice}: start {them} first; if that is impossible, muster recover shows what is lost without them"
-        )
-    } else if let Some(best) = find_newest_voter(&own, voters, &others) {
-        let place = if best.name == own.name { "here".to_owned() } else { format!("on {}", best.name) };
-        format!("{choice}: {place}, where the newest data is, muster recover --survivor {} --yes", best.name)
-    } else {
-        format!(
-            "{choice}: muster recover shows on each server how new its data is; then run it on the newest"
-        )
+    if !silent.is_empty() {
+        let names = silent.join(", ");
+        return format!(
+            "start {names} first; if that is impossible, muster recover shows what is lost without them"
+        );
+    }
+
+    let Some(newest) = find_newest_voter(own, voters, others) else {
+        return "muster recover shows on each server how new its data is; then run it on the newest"
+            .to_owned();
     };
-    Some(Why::new(Rule::ServersRenumbered, detail, next))
+    let place = if newest.name == own.name { "here".to_owned() } else { format!("on {}", newest.name) };
+    format!("{place}, where the newest data is, muster recover --survivor {} --yes", newest.name)
 }

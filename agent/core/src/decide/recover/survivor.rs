@@ -20,110 +20,117 @@ const RESET_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// How many resets may fail to give a cluster of one before an operator is needed.
 const MAX_RESET_ATTEMPTS: u32 = 3;
 
-pub(super) fn survives(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
-    let Data::Recovering { number, attempt, step, .. } = seen.record.data else { return None };
-    RuleResult::plan(plan_recovery_step(seen, certificate, number, attempt, step))
-}
-
-fn plan_recovery_step(
-    seen: &Observed,
-    certificate: &Certificate,
+/// The recovery that this machine carries out, as its ledger records it.
+struct Survivor<'a> {
+    seen: &'a Observed,
+    certificate: &'a Certificate,
     number: u64,
     attempt: u32,
     step: RecoveryStep,
-) -> Plan {
-    let describe_step = |step_number: u8, doing: &str| {
-        let detail = format!("recovery {number}, step {step_number} of 3: {doing}");
-        Why::new(Rule::Recovering, detail, "continues by itself, also after a crash or a reboot")
-    };
-    let go_to_step = |attempt: u32, step: RecoveryStep, why: Why| {
-        let cluster = certificate.cluster_id.clone();
-        let data = Data::Recovering { cluster, number, attempt, step };
-        commits(Phase::Degraded, why, seen.record.with_data(data))
-    };
-    if step == RecoveryStep::Starting {
-        let why = describe_step(3, "k3s starts as a cluster of one");
-        return start_as_only_member(seen, certificate, attempt, &why, go_to_step);
-    }
-    match &seen.k3s.server_unit {
-        Known::Yes(UnitSeen::Inactive | UnitSeen::Failed) => {}
-        Known::Yes(UnitSeen::Active | UnitSeen::Starting) => {
-            let stop = Act::Stop { role: Role::Server };
-            return acts(Phase::Degraded, describe_step(1, "k3s is stopped"), vec![stop], FAST_TICK);
-        }
-        Known::Absent | Known::Unknown(_) => {
-            let why = describe_step(1, "Muster cannot tell whether k3s runs");
-            return waits(Phase::Degraded, why, WAITING_TICK);
-        }
-    }
-    // A reset that has begun waits for no one. A server that appears only now learns of the recovery through gossip.
-    let has_reset_begun = step == RecoveryStep::Resetting && seen.heal.restore.reset != ResetSeen::NotRun;
-    if !has_reset_begun && let Some(other) = find_unfenced_server(seen, certificate) {
-        let detail = format!(
-            "{} at {} is live and has not moved its data aside yet (it reports: {})",
-            other.name,
-            other.address,
-            if other.why.is_empty() { "nothing" } else { &*other.why }
-        );
-        let next = advise_on_fence(seen, certificate);
-        return waits(Phase::Degraded, Why::new(Rule::RecoveryWaitsForFence, detail, next), WAITING_TICK);
-    }
-    if step == RecoveryStep::Fencing
-        && let Some(name) = super::automatic::awaited_server(seen)
-    {
-        let detail = format!("{name} fell silent before it had moved its data aside");
-        let next = "continues when it answers, or when its cloud reports it as terminated";
-        return waits(Phase::Degraded, Why::new(Rule::RecoveryWaitsForFence, detail, next), WAITING_TICK);
-    }
-    // The store's list of servers (the roster) may lack this one. Others could then restore a second cluster.
-    if step == RecoveryStep::Fencing
-        && let Some(why) = super::automatic::find_roster_obstacle(seen)
-    {
-        return waits(Phase::Degraded, why, WAITING_TICK);
-    }
-    if !has_reset_begun && seen.age(seen.watch.muster_started_at) < LISTEN_PERIOD {
-        let why = describe_step(1, "listening for other servers first");
-        return waits(Phase::Degraded, why, WAITING_TICK);
-    }
-    let doing = describe_step(2, "k3s resets the members of etcd to this one");
-    if step == RecoveryStep::Fencing {
-        return go_to_step(attempt, RecoveryStep::Resetting, doing);
-    }
-    let reset = Act::ResetEtcd { number, attempt };
-    match &seen.heal.restore.reset {
-        ResetSeen::NotRun => acts(Phase::Degraded, doing, vec![reset], FAST_TICK),
-        ResetSeen::Running => waits(Phase::Degraded, doing, FAST_TICK),
-        ResetSeen::Succeeded => {
-            go_to_step(attempt, RecoveryStep::Starting, describe_step(3, "the membership has been reset"))
-        }
-        ResetSeen::Failed(cause, reset_age) => {
-            let next = format!(
-                "tried again every {} s; its log is in the state directory",
-                RESET_RETRY_DELAY.as_secs()
-            );
-            let why = Why::new(Rule::RecoveryResetFailed, cause.clone(), next);
-            let due = reset_age.is_none_or(|age| age >= RESET_RETRY_DELAY);
-            acts(Phase::Degraded, why, due.then_some(reset), WAITING_TICK)
-        }
-        ResetSeen::Unknown(cause) => {
-            let next = "Muster changes nothing while it cannot tell, and looks again";
-            let why = Why::new(Rule::RecoveryResetFailed, format!("Muster cannot tell: {cause}"), next);
-            waits(Phase::Degraded, why, WAITING_TICK)
-        }
-    }
 }
 
-/// The last step: waits until this server is the only member, votes, and has a ready API.
-fn start_as_only_member(
-    seen: &Observed,
-    certificate: &Certificate,
-    attempt: u32,
-    why: &Why,
-    go_to_step: impl Fn(u32, RecoveryStep, Why) -> Plan,
-) -> Plan {
-    if let Known::Yes(members) = &seen.k3s.members
-        && !members.is_empty()
-    {
+pub(super) fn survives(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
+    let Data::Recovering { number, attempt, step, .. } = seen.record.data else { return None };
+    RuleResult::plan(Survivor { seen, certificate, number, attempt, step }.plan())
+}
+
+impl Survivor<'_> {
+    fn plan(&self) -> Plan {
+        if self.step == RecoveryStep::Starting {
+            return self.plan_start();
+        }
+        if let Some(plan) = self.plan_k3s_stop() {
+            return plan;
+        }
+        if let Some(why) = self.find_reason_to_wait() {
+            return waits(Phase::Degraded, why, WAITING_TICK);
+        }
+
+        let why = self.describe_step(2, "k3s resets the members of etcd to this one");
+        if self.step == RecoveryStep::Fencing {
+            return self.go_to_step(self.attempt, RecoveryStep::Resetting, why);
+        }
+        self.plan_reset(why)
+    }
+
+    /// `None` once k3s is known to be stopped.
+    fn plan_k3s_stop(&self) -> Option<Plan> {
+        match &self.seen.k3s.server_unit {
+            Known::Yes(UnitSeen::Inactive | UnitSeen::Failed) => None,
+            Known::Yes(UnitSeen::Active | UnitSeen::Starting) => {
+                let why = self.describe_step(1, "k3s is stopped");
+                Some(acts(Phase::Degraded, why, [Act::Stop { role: Role::Server }], FAST_TICK))
+            }
+            Known::Absent | Known::Unknown(_) => {
+                let why = self.describe_step(1, "Muster cannot tell whether k3s runs");
+                Some(waits(Phase::Degraded, why, WAITING_TICK))
+            }
+        }
+    }
+
+    /// Why etcd must not be reset yet.
+    fn find_reason_to_wait(&self) -> Option<Why> {
+        let Self { seen, certificate, step, .. } = *self;
+        // A reset that has begun waits for no one. A server that appears only now learns of the recovery by gossip.
+        if step == RecoveryStep::Resetting && seen.heal.restore.reset != ResetSeen::NotRun {
+            return None;
+        }
+        if let Some(other) = find_unfenced_server(seen, certificate) {
+            let detail = format!(
+                "{} at {} is live and has not moved its data aside yet (it reports: {})",
+                other.name,
+                other.address,
+                if other.why.is_empty() { "nothing" } else { &*other.why }
+            );
+            return Some(Why::new(Rule::RecoveryWaitsForFence, detail, advise_on_fence(seen, certificate)));
+        }
+        if step == RecoveryStep::Fencing {
+            if let Some(name) = super::automatic::awaited_server(seen) {
+                let detail = format!("{name} fell silent before it had moved its data aside");
+                let next = "continues when it answers, or when its cloud reports it as terminated";
+                return Some(Why::new(Rule::RecoveryWaitsForFence, detail, next));
+            }
+            // The store's list of servers (the roster) may lack this one. Others could then restore a second cluster.
+            if let Some(why) = super::automatic::find_roster_obstacle(seen) {
+                return Some(why);
+            }
+        }
+        if seen.age(seen.watch.muster_started_at) < LISTEN_PERIOD {
+            return Some(self.describe_step(1, "listening for other servers first"));
+        }
+        None
+    }
+
+    fn plan_reset(&self, why_resetting: Why) -> Plan {
+        let reset = Act::ResetEtcd { number: self.number, attempt: self.attempt };
+        match &self.seen.heal.restore.reset {
+            ResetSeen::NotRun => acts(Phase::Degraded, why_resetting, [reset], FAST_TICK),
+            ResetSeen::Running => waits(Phase::Degraded, why_resetting, FAST_TICK),
+            ResetSeen::Succeeded => {
+                let why = self.describe_step(3, "the membership has been reset");
+                self.go_to_step(self.attempt, RecoveryStep::Starting, why)
+            }
+            ResetSeen::Failed(cause, reset_age) => {
+                let next = format!(
+                    "tried again every {} s; its log is in the state directory",
+                    RESET_RETRY_DELAY.as_secs()
+                );
+                let why = Why::new(Rule::RecoveryResetFailed, cause.clone(), next);
+                let is_retry_due = reset_age.is_none_or(|age| age >= RESET_RETRY_DELAY);
+                acts(Phase::Degraded, why, is_retry_due.then_some(reset), WAITING_TICK)
+            }
+            ResetSeen::Unknown(cause) => {
+                let next = "Muster changes nothing while it cannot tell, and looks again";
+                let why = Why::new(Rule::RecoveryResetFailed, format!("Muster cannot tell: {cause}"), next);
+                waits(Phase::Degraded, why, WAITING_TICK)
+            }
+        }
+    }
+
+    /// The last step: starts k3s, and waits until this server is the only member, votes, and has a ready API.
+    fn plan_start(&self) -> Plan {
+        let Self { seen, certificate, attempt, .. } = *self;
+        let members = seen.own_members();
         let names = members.iter().map(|member| member.node.as_str());
         let others: Vec<&str> = names.filter(|name| *name != seen.node.name).collect();
         if !others.is_empty() {
@@ -133,9 +140,10 @@ fn start_as_only_member(
                 return waits(Phase::Degraded, Why::new(Rule::RecoveryNotAlone, detail, next), STEADY_TICK);
             }
             let why = Why::new(Rule::RecoveryNotAlone, detail, "the reset is run again");
-            return go_to_step(attempt.saturating_add(1), RecoveryStep::Resetting, why);
+            return self.go_to_step(attempt.saturating_add(1), RecoveryStep::Resetting, why);
         }
-        if seen.k3s.serves() {
+
+        if !members.is_empty() && seen.k3s.serves() {
             let mut next = seen.record.with_data(Data::member(Role::Server, certificate));
             next.served = true;
             next.voters = BTreeMap::from([(seen.node.name.clone(), seen.node.address)]);
@@ -143,12 +151,28 @@ fn start_as_only_member(
             let why = Why::new(Rule::Recovered, detail, "the others join it one at a time");
             return commits(Phase::Degraded, why, next);
         }
+
+        let join_server = None;
+        let mut steps = vec![configure(certificate, Role::Server, join_server)];
+        if seen.is_stopped(Role::Server) {
+            steps.push(Act::Start { role: Role::Server });
+        }
+        let why = self.describe_step(3, "k3s starts as a cluster of one");
+        let mut plan = acts(Phase::Degraded, why, steps, FAST_TICK);
+        plan.why.extend(seen.k3s.reasons());
+        plan
     }
-    let start = seen.is_stopped(Role::Server).then_some(Act::Start { role: Role::Server });
-    let steps = [configure(certificate, Role::Server, None)].into_iter().chain(start);
-    let mut plan = acts(Phase::Degraded, why.clone(), steps, FAST_TICK);
-    plan.why.extend(seen.k3s.reasons());
-    plan
+
+    fn describe_step(&self, step_number: u8, doing: &str) -> Why {
+        let detail = format!("recovery {}, step {step_number} of 3: {doing}", self.number);
+        Why::new(Rule::Recovering, detail, "continues by itself, also after a crash or a reboot")
+    }
+
+    fn go_to_step(&self, attempt: u32, step: RecoveryStep, why: Why) -> Plan {
+        let cluster = self.certificate.cluster_id.clone();
+        let data = Data::Recovering { cluster, number: self.number, attempt, step };
+        commits(Phase::Degraded, why, self.seen.record.with_data(data))
+    }
 }
 
 /// The advice while a live server has not moved its data aside. If this recovery restores a backup, the others

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use crate::decide::heal::Verdict;
 use crate::types::{Instant, NodeId};
 
+/// Each timer is the time at which its fact became true. It is absent while the fact does not hold.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Since {
     /// Each server's health verdict, by name.
@@ -26,7 +27,7 @@ pub struct Since {
     pub abandoned: BTreeMap<String, Instant>,
     /// Since when there are too many or too few servers.
     pub wrong_server_count: Option<Instant>,
-    /// Since when this machine, which should leave, cannot read its own Node.
+    /// Since when this machine has a request to leave, but cannot read its own Node.
     pub own_node_unreadable: Option<Instant>,
     /// Since when this machine has no Node, or, for a server on an external database, no Node with a server's role.
     pub nodeless: Option<Instant>,
@@ -41,8 +42,8 @@ pub struct Since {
     pub departure: DepartureTimer,
     /// When the cloud gave notice that it will stop or terminate this machine.
     pub(super) notice: Option<Instant>,
-    /// Whether `wrong_count` is about too many servers.
-    pub(super) too_many: bool,
+    /// Whether `wrong_server_count` times a surplus of servers, and not a shortage.
+    pub(super) has_too_many_servers: bool,
     /// When `unlisted_voters` was last updated.
     pub(super) unlisted_voters_updated_at: Instant,
     pub(super) last_tick: Option<Instant>,

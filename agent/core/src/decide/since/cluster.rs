@@ -1,6 +1,7 @@
 //! Updates `Since`, which records when each fact about the cluster became true. Also turns a cloud's termination
 //! notice into a request to leave, because that depends on the notice's age.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::decide::since::ages::Since;
 use crate::gossip::Peer;
 use crate::ledger::Data;
 use crate::types::recovery::recovery_number;
-use crate::types::{Datastore, Instant, Known};
+use crate::types::{Datastore, Instant, Known, Why};
 
 /// A k3s in a crash loop looks dead between its starts. If it looks dead for longer than this, its machine was off.
 const LONGEST_CRASH_PAUSE: Duration = Duration::from_secs(60);
@@ -25,66 +26,15 @@ const LONGEST_CRASH_PAUSE: Duration = Duration::from_secs(60);
 /// A longer gap between two ticks means that this process was suspended.
 const LONGEST_TICK: Duration = Duration::from_secs(15);
 
-/// Whether this server was removed from a cluster on an external database. There, the members are the Nodes with the
-/// server label. A Node gets that label together with its machine's ID, so the ID without the label means a removal.
-fn has_lost_server_label(seen: &Observed, heal: &HealSeen) -> bool {
-    seen.datastore() == Datastore::Database
-        && heal.own.node_identity.yes() == Some(&seen.node.id)
-        && seen.k3s.members.yes().is_some_and(|members| !has_member(members, &seen.node.name))
-}
-
 impl Since {
     /// Updates every timer, and copies the timers into `heal`, with a verdict on each server's health. A timer that
     /// depends on the members or the Nodes is kept while those cannot be read.
     pub fn update(&mut self, seen: &Observed, heal: &mut HealSeen, wanted_servers: usize, grace: Duration) {
-        let now = seen.now;
-        let peers = &seen.peers.peers;
-        let members = seen.k3s.members.yes();
-        self.note_tick(now);
-        let silent = peers.values().filter(|peer| !peer.live).map(|peer| peer.claim.owner.clone());
-        track_each(&mut self.silent, now, silent);
-        track_since(&mut self.nodeless, now, heal.own.node.is_absent() || has_lost_server_label(seen, heal));
-        track_since(&mut self.release_on_trial, now, has_unproven_release(seen, &heal.restart));
-        track_since(&mut self.certificate_expired, now, expired::is_stuck(seen, heal));
-        if let Known::Yes(nodes) = &heal.nodes {
-            let deleting_uids = nodes.iter().filter(|node| node.deleting).map(|node| node.uid.clone());
-            track_each(&mut self.deleting, now, deleting_uids);
-            // The Nodes whose volumes Muster has released, because their machines are gone.
-            let freed = nodes.iter().filter(|node| node.volume_state.is_freed).map(|node| node.uid.clone());
-            track_each(&mut self.freed, now, freed);
-        }
-        self.departure.update(seen, &heal.requests);
-        let abandoned = heal.silent_nodes().filter(|node| !seen.has_live_machine(node));
-        track_each(&mut self.abandoned, now, abandoned.map(|node| node.uid.clone()));
-        track_since(&mut self.notice, now, heal.requests.notice.is_some());
-        self.request_leave_on_notice(seen, heal);
-        let own_node_unreadable =
-            heal.requests.leave.is_some() && matches!(seen.k3s.ready, Known::Unknown(_));
-        track_since(&mut self.own_node_unreadable, now, own_node_unreadable);
-
-        if let Some(certificate) = &seen.record.certificate {
-            let recovery = recovery_number(seen.record.recovery.as_ref());
-            let unlisted_voters =
-                members.map(|list| list_unlisted_voters(list, peers, &certificate.cluster_id, recovery));
-            self.update_unlisted_voters(now, unlisted_voters);
-            if let (Some(members), Known::Yes(nodes)) = (members, &heal.nodes) {
-                let own = OwnServer { id: &seen.node.id, name: &seen.node.name };
-                let judged = judge(own, members, peers, heal);
-                let promoted_nodes = nodes.iter().filter(|node| node.order == Some(Order::Server));
-
-                // A joining server that falls silent may be rebooting, so it still counts during `grace`.
-                let still_counts = |peer: &Peer| still_counts_as_joining(peer, &self.silent, now, grace);
-                let unlisted_joiners = list_joining_servers(seen, certificate, members, still_counts);
-                let joining: BTreeSet<&str> = promoted_nodes
-                    .map(|node| node.name.as_str())
-                    .chain(unlisted_joiners.map(|claim| claim.name.as_str()))
-                    .collect();
-                let voters = voters(members).count();
-                let verdict_by_name = judged.iter().map(|server| (server.name.as_str(), server.verdict));
-                self.update_verdicts(now, verdict_by_name, joining, Some(voters.cmp(&wanted_servers)));
-                heal.server_verdicts = Some(judged);
-            }
-        }
+        self.note_tick(seen.now);
+        self.update_own_timers(seen, heal);
+        self.update_node_timers(seen, heal);
+        self.update_departure(seen, heal);
+        self.update_server_timers(seen, heal, wanted_servers, grace);
         // If this server fails, too, the cause may be common to all, so the others' grace period starts again.
         if !seen.serves() {
             self.failing.clear();
@@ -98,68 +48,113 @@ impl Since {
         }
     }
 
-    /// Turns the cloud's termination notice into a request to leave. The machine first waits for its peers to gossip
-    /// their notices, because a notice that most machines have may be a false alarm.
+    fn update_own_timers(&mut self, seen: &Observed, heal: &HealSeen) {
+        let now = seen.now;
+        track_since(&mut self.nodeless, now, heal.own.node.is_absent() || has_lost_server_label(seen, heal));
+        track_since(&mut self.release_on_trial, now, has_unproven_release(seen, &heal.restart));
+        track_since(&mut self.certificate_expired, now, expired::is_stuck(seen, heal));
+    }
+
+    fn update_node_timers(&mut self, seen: &Observed, heal: &HealSeen) {
+        let now = seen.now;
+        let silent = seen.peers.peers.values().filter(|peer| !peer.live);
+        track_each(&mut self.silent, now, silent.map(|peer| peer.claim.owner.clone()));
+        let abandoned = heal.silent_nodes().filter(|node| !seen.has_live_machine(node));
+        track_each(&mut self.abandoned, now, abandoned.map(|node| node.uid.clone()));
+
+        let Known::Yes(nodes) = &heal.nodes else { return };
+        let deleting = nodes.iter().filter(|node| node.deleting);
+        track_each(&mut self.deleting, now, deleting.map(|node| node.uid.clone()));
+        let freed = nodes.iter().filter(|node| node.volume_state.is_freed);
+        track_each(&mut self.freed, now, freed.map(|node| node.uid.clone()));
+    }
+
+    /// Updates the timers of this machine's departure. It may add a request to leave to `heal`.
+    fn update_departure(&mut self, seen: &Observed, heal: &mut HealSeen) {
+        self.departure.update(seen, &heal.requests);
+        track_since(&mut self.notice, seen.now, heal.requests.notice.is_some());
+        self.request_leave_on_notice(seen, heal);
+
+        let cannot_read_node = heal.requests.leave.is_some() && seen.k3s.ready.is_unknown();
+        track_since(&mut self.own_node_unreadable, seen.now, cannot_read_node);
+    }
+
+    /// Turns the cloud's termination notice into a request to leave, or records in `heal` why it does not yet.
     fn request_leave_on_notice(&self, seen: &Observed, heal: &mut HealSeen) {
         let (Some(notice), Some(since)) = (&heal.requests.notice, self.notice) else { return };
         let is_going_down_already = heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended);
         if is_going_down_already {
             return;
         }
+
         // A machine without data has nothing to lose, so it skips the wait.
         let notice_age = if seen.record.data == Data::None { Duration::MAX } else { seen.now - since };
-        let may_leave = match &seen.record.certificate {
-            // Muster's lifecycle hook delays this termination, so the cloud's API has confirmed the notice.
-            Some(_) if seen.discovery.group.is_held_by_termination_hook => {
-                notice::await_delay(notice, notice_age)
-            }
-            // A server loses nothing by a false alarm if another machine keeps the cluster running.
-            Some(_) if seen.record.is_member_server() && has_other_possible_server(seen) => {
-                notice::await_delay(notice, notice_age)
-            }
-            // Wait, and also rule out a false alarm.
-            Some(certificate) => {
-                notice::follow(notice, notice_age, &certificate.cluster_id, &seen.peers.peers)
-            }
-            None => Ok(()),
-        };
-        match may_leave {
-            Ok(()) => {
-                let ignores_budgets = heal.requests.leave.as_ref().is_some_and(|leave| leave.ignores_budgets);
-                heal.requests.leave =
-                    Some(LeaveRequest { ignores_budgets, ..LeaveRequest::unattended(notice) });
-            }
-            Err(why) => heal.requests.notice_ignored_because = Some(why),
+        if let Err(why) = check_notice(seen, notice, notice_age) {
+            heal.requests.notice_ignored_because = Some(why);
+            return;
         }
+        let ignores_budgets = heal.requests.leave.as_ref().is_some_and(|leave| leave.ignores_budgets);
+        heal.requests.leave = Some(LeaveRequest { ignores_budgets, ..LeaveRequest::unattended(notice) });
     }
 
-    /// Updates the timers of the verdicts, of the joining servers, and of a wrong number of voters.
-    fn update_verdicts<'a>(
+    /// Updates the timers that depend on etcd's members, and writes a verdict on each server into `heal`.
+    fn update_server_timers(
         &mut self,
-        now: Instant,
-        verdicts: impl IntoIterator<Item = (&'a str, Verdict)>,
-        joining: impl IntoIterator<Item = &'a str>,
-        voters_to_target: Option<std::cmp::Ordering>,
+        seen: &Observed,
+        heal: &mut HealSeen,
+        wanted_servers: usize,
+        grace: Duration,
     ) {
-        let mut since = BTreeMap::new();
+        let Some(certificate) = &seen.record.certificate else { return };
+        let now = seen.now;
+        let peers = &seen.peers.peers;
+        let members = seen.k3s.members.yes();
+
+        let recovery = recovery_number(seen.record.recovery.as_ref());
+        let unlisted_voters =
+            members.map(|list| list_unlisted_voters(list, peers, &certificate.cluster_id, recovery));
+        self.update_unlisted_voters(now, unlisted_voters);
+
+        let (Some(members), Known::Yes(nodes)) = (members, &heal.nodes) else { return };
+        self.update_server_count(now, voters(members).count().cmp(&wanted_servers));
+
+        // A joining server that falls silent may be rebooting, so it still counts during `grace`.
+        let still_counts = |peer: &Peer| still_counts_as_joining(peer, &self.silent, now, grace);
+        let unlisted_joiners = list_joining_servers(seen, certificate, members, still_counts);
+        let promoted_nodes = nodes.iter().filter(|node| node.order == Some(Order::Server));
+        let joining: BTreeSet<String> = promoted_nodes
+            .map(|node| node.name.clone())
+            .chain(unlisted_joiners.map(|claim| claim.name.clone()))
+            .collect();
+        track_each(&mut self.joining, now, joining);
+
+        let own = OwnServer { id: &seen.node.id, name: &seen.node.name };
+        let judged = judge(own, members, peers, heal);
+        self.update_verdicts(now, judged.iter().map(|server| (server.name.as_str(), server.verdict)));
+        heal.server_verdicts = Some(judged);
+    }
+
+    fn update_server_count(&mut self, now: Instant, voters_to_wanted: Ordering) {
+        // Restart the timer when "too few" turns into "too many", or the reverse.
+        if self.has_too_many_servers != voters_to_wanted.is_gt() {
+            self.has_too_many_servers = voters_to_wanted.is_gt();
+            self.wrong_server_count = None;
+        }
+        track_since(&mut self.wrong_server_count, now, voters_to_wanted.is_ne());
+    }
+
+    /// Restarts a server's timer whenever its verdict changes.
+    fn update_verdicts<'a>(&mut self, now: Instant, verdicts: impl IntoIterator<Item = (&'a str, Verdict)>) {
+        let mut updated = BTreeMap::new();
         for (name, verdict) in verdicts {
-            let at = match self.verdicts.get(name) {
-                Some((last, at)) if *last == verdict => *at,
+            let since = match self.verdicts.get(name) {
+                Some((last, since)) if *last == verdict => *since,
                 _ => now,
             };
-            since.insert(name.to_owned(), (verdict, at));
+            updated.insert(name.to_owned(), (verdict, since));
         }
-        self.verdicts = since;
+        self.verdicts = updated;
         self.update_failing(now);
-        track_each(&mut self.joining, now, joining.into_iter().map(str::to_owned));
-        if let Some(order) = voters_to_target {
-            // Restart the timer when "too few" turns into "too many", or the reverse.
-            if self.too_many != order.is_gt() {
-                self.too_many = order.is_gt();
-                self.wrong_server_count = None;
-            }
-            track_since(&mut self.wrong_server_count, now, order.is_ne());
-        }
     }
 
     fn update_failing(&mut self, now: Instant) {
@@ -181,6 +176,7 @@ impl Since {
     fn update_unlisted_voters<'a>(&mut self, now: Instant, names: Option<impl IntoIterator<Item = &'a str>>) {
         let elapsed = now - std::mem::replace(&mut self.unlisted_voters_updated_at, now);
         let Some(names) = names else {
+            // Moving each start forward keeps the age unchanged.
             self.unlisted_voters.values_mut().for_each(|since| *since += elapsed);
             return;
         };
@@ -188,17 +184,39 @@ impl Since {
     }
 }
 
+/// Whether this server was removed from a cluster on an external database. There, the members are the Nodes with the
+/// server label. A Node gets that label together with its machine's ID, so the ID without the label means a removal.
+fn has_lost_server_label(seen: &Observed, heal: &HealSeen) -> bool {
+    seen.datastore() == Datastore::Database
+        && heal.own.node_identity.yes() == Some(&seen.node.id)
+        && seen.k3s.members.yes().is_some_and(|members| !has_member(members, &seen.node.name))
+}
+
+/// Returns `Ok` once this machine may act on a termination notice. It first waits for its peers to gossip their
+/// notices, because a notice that most machines have may be a false alarm.
+fn check_notice(seen: &Observed, notice: &str, notice_age: Duration) -> Result<(), Why> {
+    let Some(certificate) = &seen.record.certificate else { return Ok(()) };
+
+    // If Muster's lifecycle hook delays the termination, the cloud's API has confirmed the notice.
+    let is_confirmed = seen.discovery.group.is_held_by_termination_hook;
+    // A server loses nothing by a false alarm if another machine keeps the cluster running.
+    let is_harmless = || seen.record.is_member_server() && has_other_possible_server(seen);
+    if is_confirmed || is_harmless() {
+        return notice::await_delay(notice, notice_age);
+    }
+    // This waits just as long, and also rules out a false alarm.
+    notice::follow(notice, notice_age, &certificate.cluster_id, &seen.peers.peers)
+}
+
 #[cfg(test)]
 mod tests {
-    use std::cmp::Ordering;
-
     use super::*;
 
     #[test]
     fn a_failure_outlasts_the_pauses_of_a_crash_loop_but_not_a_machine_that_was_off() {
         let mut since = Since::default();
         let mut look = |second, verdict| {
-            since.update_verdicts(Instant::from_secs(second), [("a", verdict)], [], None);
+            since.update_verdicts(Instant::from_secs(second), [("a", verdict)]);
             since.failing.get("a").map(|since| since.since_origin().as_secs())
         };
         assert_eq!(look(1, Verdict::Dead), None);
@@ -239,15 +257,16 @@ mod tests {
     fn an_age_begins_anew_with_every_other_verdict() {
         let mut watch = Since::default();
         let at = Instant::from_secs;
-        let mut look = |now, verdict, wrong_count| {
-            watch.update_verdicts(at(now), [("a", verdict)], [], wrong_count);
+        let mut look = |now, verdict, voters_to_wanted| {
+            watch.update_verdicts(at(now), [("a", verdict)]);
+            watch.update_server_count(at(now), voters_to_wanted);
             let seen = HealSeen { since: watch.clone(), ..HealSeen::default() };
             (seen.since.verdicts["a"].1, seen.since.wrong_server_count)
         };
-        assert_eq!(look(1, Verdict::Dead, Some(Ordering::Less)), (at(1), Some(at(1))));
-        assert_eq!(look(5, Verdict::Dead, None), (at(1), Some(at(1))));
-        assert_eq!(look(6, Verdict::Suspect, Some(Ordering::Less)), (at(6), Some(at(1))));
-        assert_eq!(look(7, Verdict::Dead, Some(Ordering::Greater)), (at(7), Some(at(7))));
-        assert_eq!(look(8, Verdict::Dead, Some(Ordering::Equal)), (at(7), None));
+        assert_eq!(look(1, Verdict::Dead, Ordering::Less), (at(1), Some(at(1))));
+        assert_eq!(look(5, Verdict::Dead, Ordering::Less), (at(1), Some(at(1))));
+        assert_eq!(look(6, Verdict::Suspect, Ordering::Less), (at(6), Some(at(1))));
+        assert_eq!(look(7, Verdict::Dead, Ordering::Greater), (at(7), Some(at(7))));
+        assert_eq!(look(8, Verdict::Dead, Ordering::Equal), (at(7), None));
     }
 }

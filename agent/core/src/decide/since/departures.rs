@@ -16,30 +16,33 @@ const MAX_ANNOUNCED: usize = 24;
 /// Far below `MAX_ANNOUNCED`, so that a machine stays in several successive announcements. Gossip may skip one.
 const MAX_ADDED_PER_TICK: usize = 4;
 
-/// The machines that are gone, the latest one last.
 #[derive(Debug, Default)]
-pub struct Departures(Vec<NodeId>);
+pub struct Departures {
+    /// The machines that are gone, the latest one last.
+    gone: Vec<NodeId>,
+}
 
 impl Departures {
+    /// Records the departures that the servers announce, and removes those machines' claims from `view`.
     pub fn drop_claims(&mut self, record: &Record, view: &mut Arc<PeerView>) {
         // Drop nothing before a cluster exists, because the vote that founds it must also count unreachable machines.
         let Some(certificate) = &record.certificate else { return };
         let is_silent = |id: &NodeId| view.peers.get(id).is_some_and(|peer| !peer.live);
-        self.0.retain(is_silent);
+        self.gone.retain(is_silent);
 
         let servers = view.live_in(&certificate.cluster_id).filter(|claim| claim.serves());
         for id in servers.flat_map(|claim| &claim.departed) {
-            if is_silent(id) && !self.0.contains(id) {
-                self.0.push(id.clone());
+            if is_silent(id) && !self.gone.contains(id) {
+                self.gone.push(id.clone());
             }
         }
 
-        for id in &self.0 {
+        for id in &self.gone {
             Arc::make_mut(view).peers.remove(id);
         }
     }
 
-    /// On the healer, finds further machines that are gone, and returns the latest departures for its claim.
+    /// On the healer, records further machines that are gone, and returns the latest departures for its claim.
     pub fn announce(&mut self, seen: &Observed, heal: &HealSeen) -> Vec<NodeId> {
         let (Some(census), Some(members)) = (&heal.census, seen.k3s.members.yes()) else { return Vec::new() };
         let has_departed = |peer: &&Peer| {
@@ -53,9 +56,9 @@ impl Departures {
                 && !has_member(members, &claim.name)
         };
         let found = seen.peers.peers.values().filter(has_departed).take(MAX_ADDED_PER_TICK);
-        self.0.extend(found.map(|peer| peer.claim.owner.clone()));
+        self.gone.extend(found.map(|peer| peer.claim.owner.clone()));
 
-        self.0.iter().rev().take(MAX_ANNOUNCED).cloned().collect()
+        self.gone.iter().rev().take(MAX_ANNOUNCED).cloned().collect()
     }
 }
 

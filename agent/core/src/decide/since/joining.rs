@@ -11,12 +11,16 @@ use crate::gossip::{PeerView, Role};
 use crate::ledger::{Data, Record};
 use crate::types::{Instant, Known, NodeId, Rule};
 
+/// After its ballot has lost, a machine waits this long, plus a random part of the spread, before it proposes again.
+const MIN_BACKOFF_MS: u64 = 500;
+const BACKOFF_SPREAD_MS: u64 = 2_000;
+
 /// Keeps the timers in `Watch`, by comparing each tick with the previous one.
 #[derive(Debug, Clone, Default)]
 pub struct Watcher {
     watch: Watch,
     live_eligible_peers: BTreeSet<NodeId>,
-    /// The highest ballot that a live peer proposes.
+    /// The highest ballot that a live peer proposes. That peer is the nominee.
     nominee_ballot: Option<Ballot>,
     own_ballot: Option<Ballot>,
     last_tick_at: Instant,
@@ -32,7 +36,8 @@ impl Watcher {
 
     /// Resets the timer of how long this server has not served, both here and in this tick's copy, `watch`.
     pub fn reset_not_serving_timer(&mut self, watch: &mut Watch) {
-        (self.watch.not_serving_since, watch.not_serving_since) = (None, None);
+        self.watch.not_serving_since = None;
+        watch.not_serving_since = None;
     }
 
     /// Updates the timers. `wal` says whether etcd's log exists, and `jitter` is random bits for the backoff.
@@ -45,35 +50,52 @@ impl Watcher {
         wal: &Known<()>,
         jitter: u64,
     ) -> Watch {
+        self.track_membership(now, k3s, wal);
+        self.count_time_trying(now, view, record, k3s);
+        self.progress.update(&mut self.watch, now, view, record, k3s);
+        self.track_election(now, view);
+        self.back_off_if_outbid(now, record, jitter);
+        self.watch
+    }
+
+    fn track_membership(&mut self, now: Instant, k3s: &K3sSeen, wal: &Known<()>) {
         track_since(&mut self.watch.removal_reported_since, now, k3s.removal_notice().is_some());
+
         let running = matches!(k3s.server_unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting));
         // Count the time without a vote only once etcd has a log: k3s may first wait long to be added as a member.
         let voteless = running && wal.yes().is_some() && !k3s.votes();
         track_since(&mut self.watch.voteless_since, now, voteless);
-        self.watch.was_etcd_voter = k3s.voter.yes().copied().unwrap_or(self.watch.was_etcd_voter);
-        self.count_time_trying(now, view, record, k3s);
-        self.progress.update(&mut self.watch, now, view, record, k3s);
+
+        if let Known::Yes(is_voter) = k3s.voter {
+            self.watch.was_etcd_voter = is_voter;
+        }
+    }
+
+    /// Records when the possible founders, and the nominee's ballot, last changed.
+    fn track_election(&mut self, now: Instant, view: &PeerView) {
         let live_eligible_peers =
             || view.peers.iter().filter(|(_, peer)| peer.live && peer.claim.eligible).map(|(owner, _)| owner);
         if !live_eligible_peers().eq(&self.live_eligible_peers) {
             self.live_eligible_peers = live_eligible_peers().cloned().collect();
             self.watch.peers_stable_since = now;
         }
+
         let proposals = view.live().filter_map(|claim| claim.proposal.as_ref());
         let nominee_ballot = proposals.map(|proposal| &proposal.ballot).max();
         if nominee_ballot != self.nominee_ballot.as_ref() {
             self.nominee_ballot = nominee_ballot.cloned();
             self.watch.nominee_since = now;
         }
-        // If this machine's proposal has vanished and no cluster exists, a higher ballot won. Back off 0.5 to 2.5 s.
+    }
+
+    fn back_off_if_outbid(&mut self, now: Instant, record: &Record, jitter: u64) {
         let own_ballot = record.proposal.as_ref().map(|proposal| &proposal.ballot);
-        if self.own_ballot.is_some() && own_ballot.is_none() && record.certificate.is_none() {
-            self.watch.retry_at = now + Duration::from_millis(500 + jitter % 2_000);
+        // If this machine's proposal has vanished and no cluster exists, a higher ballot won.
+        let had_proposal = self.own_ballot.is_some();
+        if had_proposal && own_ballot.is_none() && record.certificate.is_none() {
+            self.watch.retry_at = now + Duration::from_millis(MIN_BACKOFF_MS + jitter % BACKOFF_SPREAD_MS);
         }
-        if own_ballot != self.own_ballot.as_ref() {
-            self.own_ballot = own_ballot.cloned();
-        }
-        self.watch
+        self.own_ballot = own_ballot.cloned();
     }
 
     /// Counts the time spent trying to become a server. The count continues when data is discarded, as after the
@@ -81,9 +103,8 @@ impl Watcher {
     /// learner, because etcd admits one at a time.
     fn count_time_trying(&mut self, now: Instant, view: &PeerView, record: &Record, k3s: &K3sSeen) {
         let elapsed = now - std::mem::replace(&mut self.last_tick_at, now);
-        let votes = k3s.votes();
         match &record.data {
-            Data::Joining { role: Role::Server, .. } if !votes => {
+            Data::Joining { role: Role::Server, .. } if !k3s.votes() => {
                 let has_serving_peer = view.live().any(|claim| claim.serves());
                 let is_k3s_trying = matches!(
                     k3s.server_unit,
@@ -95,15 +116,19 @@ impl Watcher {
                     self.watch.trying_for += elapsed;
                 }
             }
-            // Discards are numbered. If `gave_up` has this one's number, the machine is giving up becoming a server.
-            Data::Discarding { .. } if record.gave_up == Some(record.next_discard_number()) => {
-                self.watch.gave_up_at = Some(now);
+            Data::Discarding { .. } => {
+                // `gave_up` holds the number of the discard with which the machine gives up becoming a server.
+                let is_giving_up = record.gave_up == Some(record.next_discard_number());
+                if is_giving_up {
+                    self.watch.gave_up_at = Some(now);
+                }
             }
-            Data::Discarding { .. } | Data::None => {}
+            Data::None => {}
             _ => self.watch.trying_for = Duration::ZERO,
         }
         if record.certificate.is_none() {
-            (self.watch.trying_for, self.watch.gave_up_at) = (Duration::ZERO, None);
+            self.watch.trying_for = Duration::ZERO;
+            self.watch.gave_up_at = None;
         }
     }
 }

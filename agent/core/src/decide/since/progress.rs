@@ -19,15 +19,23 @@ const SETTLE_PERIOD: Duration = Duration::from_secs(60);
 pub(super) struct Progress {
     discard_count: Option<u64>,
     ready_since: Option<Instant>,
-    /// The state of k3s's data, and whether another server serves. A change of either begins a new wait.
-    stage: Option<(Discriminant<Data>, bool)>,
+    stage: Option<Stage>,
     copying: DatabaseCopying,
+}
+
+/// A stage on the way to Ready. Any change of it counts as progress.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Stage {
+    data: Discriminant<Data>,
+    has_serving_peer: bool,
 }
 
 /// Detects that a starting k3s is still copying etcd's database, so that a slow start is not taken for a hang.
 #[derive(Debug, Clone, Default)]
 struct DatabaseCopying {
+    /// The size of the copies at the previous tick, in steps of `STEP_BYTES`.
     last_steps: u64,
+    /// All growth so far, including that of copies which a restart has deleted.
     total_steps: u64,
 }
 
@@ -37,13 +45,15 @@ impl DatabaseCopying {
     /// A start needs up to three copies. A k3s that writes many more is in a restart loop, which is no progress.
     const MAX_COPIES: u64 = 4;
 
-    fn detect_progress(&mut self, files: &DamageSeen) -> bool {
+    /// Records the size of the copies, and returns whether they have made progress since the previous tick.
+    fn record_size(&mut self, files: &DamageSeen) -> bool {
         let steps = files.copied_bytes / Self::STEP_BYTES;
         let new_steps = steps.saturating_sub(self.last_steps);
         self.last_steps = steps;
         self.total_steps += new_steps;
 
-        new_steps > 0 && self.total_steps <= Self::MAX_COPIES * (files.etcd_bytes / Self::STEP_BYTES)
+        let steps_per_copy = files.etcd_bytes / Self::STEP_BYTES;
+        new_steps > 0 && self.total_steps <= Self::MAX_COPIES * steps_per_copy
     }
 }
 
@@ -56,43 +66,69 @@ impl Progress {
         record: &Record,
         k3s: &K3sSeen,
     ) {
+        let is_ready = k3s.ready == Known::Yes(true) && k3s.voter != Known::Yes(false);
+        let has_serving_peer = view.live().any(|claim| claim.serves());
+        let is_excused = has_reason_to_wait(k3s);
+        self.count_failed_joins(watch, now, record, is_ready);
+
+        let stage = Stage { data: discriminant(&record.data), has_serving_peer };
+        let previous_stage = self.stage.replace(stage);
+        let is_stalled = record.certificate.is_some() && !is_ready && previous_stage == Some(stage);
+        track_since(&mut watch.stalled_since, now, is_stalled && !is_excused);
+
+        // `served_ca` is unknown if k3s does not even answer a request for `/cacerts`.
+        let shows_no_life = k3s.served_ca.is_unknown() && !is_ready && !k3s.votes();
+        let is_hung = shows_no_life && (is_started(&k3s.server_unit) || is_started(&k3s.agent_unit));
+        track_since(&mut watch.hung_since, now, is_hung);
+
+        let fails_to_serve = record.is_member_server() && is_started(&k3s.server_unit) && !k3s.serves();
+        track_since(&mut watch.not_serving_since, now, fails_to_serve && has_serving_peer && !is_excused);
+
+        if is_hung || fails_to_serve {
+            self.restart_timers_if_copying(watch, now, &k3s.damage);
+        } else {
+            self.copying = DatabaseCopying::default();
+        }
+    }
+
+    fn count_failed_joins(&mut self, watch: &mut Watch, now: Instant, record: &Record, is_ready: bool) {
         // The ledger counts how often k3s's data was discarded (moved aside). An increase counts as a failed join.
         let previous_discard_count = self.discard_count.replace(record.discarded);
         if previous_discard_count.is_some_and(|previous| previous < record.discarded) {
             watch.failed_joins += 1;
             watch.discarded_at = now;
         }
-        let ready = k3s.ready == Known::Yes(true) && k3s.voter != Known::Yes(false);
-        let should_become_ready = record.certificate.is_some() && !ready;
-        track_since(&mut self.ready_since, now, ready);
+
+        track_since(&mut self.ready_since, now, is_ready);
         let has_stayed_ready = self.ready_since.is_some_and(|since| now >= since + SETTLE_PERIOD);
         if record.certificate.is_none() || has_stayed_ready {
             watch.failed_joins = 0;
         }
-        let another_serves = view.live().any(|claim| claim.serves());
-        let stage = (discriminant(&record.data), another_serves);
-        let same_stage = self.stage.replace(stage) == Some(stage);
-        let has_known_cause = matches!(k3s.binary, Binary::Fetching { .. })
-            || k3s.stopped_by_hand
-            || k3s.missing_mount.is_some();
-        track_since(&mut watch.stalled_since, now, should_become_ready && same_stage && !has_known_cause);
-        let is_started = |unit: &Known<UnitSeen>| unit.yes().is_some_and(|unit| *unit != UnitSeen::Inactive);
-        let is_k3s_started = is_started(&k3s.server_unit) || is_started(&k3s.agent_unit);
-        // `served_ca` is unknown if k3s does not even answer a request for `/cacerts`.
-        let shows_no_life = k3s.served_ca.is_unknown() && !ready && !k3s.votes();
-        track_since(&mut watch.hung_since, now, shows_no_life && is_k3s_started);
-        let fails_to_serve = record.is_member_server() && is_started(&k3s.server_unit) && !k3s.serves();
-        track_since(&mut watch.not_serving_since, now, fails_to_serve && another_serves && !has_known_cause);
+    }
 
-        if watch.hung_since.is_none() && !fails_to_serve {
-            self.copying = DatabaseCopying::default();
-        } else if self.copying.detect_progress(&k3s.damage) {
-            // Restart the timers that are running, because k3s is slow, not hung.
-            watch.etcd_load_progressed_at = Some(now);
-            watch.hung_since = watch.hung_since.and(Some(now));
-            watch.not_serving_since = watch.not_serving_since.and(Some(now));
+    /// A k3s that is still copying etcd's database is slow, and not hung.
+    fn restart_timers_if_copying(&mut self, watch: &mut Watch, now: Instant, files: &DamageSeen) {
+        let has_progressed = self.copying.record_size(files);
+        if !has_progressed {
+            return;
+        }
+
+        watch.etcd_load_progressed_at = Some(now);
+        if let Some(since) = &mut watch.hung_since {
+            *since = now;
+        }
+        if let Some(since) = &mut watch.not_serving_since {
+            *since = now;
         }
     }
+}
+
+fn has_reason_to_wait(k3s: &K3sSeen) -> bool {
+    matches!(k3s.binary, Binary::Fetching { .. }) || k3s.stopped_by_hand || k3s.missing_mount.is_some()
+}
+
+fn is_started(unit: &Known<UnitSeen>) -> bool {
+    unit.yes().is_some_and(|unit| *unit != UnitSeen::Inactive)
 }
 
 #[cfg(test)]

@@ -20,10 +20,12 @@ pub fn check_reboots(
         return Err("With healing.mode = \"off\", no server gives the machines their turns".into());
     }
     let machines = status.machines();
-    let skipped = BTreeMap::from_iter(nodes.iter().filter_map(|&(name, boot_id)| {
-        let cause = find_reboot_obstacle(&machines, name, boot_id)?;
-        Some((name.to_owned(), format!("Muster cannot reboot {name}: {cause}.")))
-    }));
+    let mut skipped = BTreeMap::new();
+    for &(name, boot_id) in nodes {
+        if let Some(cause) = find_reboot_obstacle(&machines, name, boot_id) {
+            skipped.insert(name.to_owned(), format!("Muster cannot reboot {name}: {cause}."));
+        }
+    }
     let skips_named_node = !has_all_flag && !skipped.is_empty();
     if skipped.len() == nodes.len() || skips_named_node {
         return Err(Vec::from_iter(skipped.into_values()).join(" "));
@@ -90,7 +92,9 @@ pub fn plan_muster_cancellation(
         progress.release.number >= own.release.number
             && matches!(progress.stage, MusterStage::Done | MusterStage::Skipped)
     };
-    let all_over =
-        is_over(own) && machines.iter().all(|machine| machine.muster.as_deref().is_some_and(is_over));
-    Ok((!all_over).then(|| own.release.cancellation().into_progress(MusterStage::Done, "")))
+    if is_over(own) && machines.iter().all(|machine| machine.muster.as_deref().is_some_and(is_over)) {
+        return Ok(None);
+    }
+    let no_failure = "";
+    Ok(Some(own.release.cancellation().into_progress(MusterStage::Done, no_failure)))
 }

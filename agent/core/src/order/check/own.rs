@@ -21,7 +21,8 @@ pub fn check_serving_server<'a>(
     record: &'a Record,
     status: Option<&Status>,
 ) -> Result<&'a ClusterId, &'static str> {
-    match (&record.data, status.ok_or(NOT_RUNNING)?.phase) {
+    let status = status.ok_or(NOT_RUNNING)?;
+    match (&record.data, status.phase) {
         (Data::Member { role: Role::Server, cluster }, Phase::Serving) => Ok(cluster),
         _ => Err("this machine is not a healthy server. Nothing was changed. To find one: muster status"),
     }
@@ -56,10 +57,10 @@ pub fn find_address_drill_obstacle(status: &Status, api_address: Option<&String>
                 .to_owned(),
         });
     };
+    if status.k3s.voters.len() < 2 {
+        return Some("There is no other server that could take the address.".to_owned());
+    }
     match &floating.holder {
-        _ if status.k3s.voters.len() < 2 => {
-            Some("There is no other server that could take the address.".to_owned())
-        }
         Some(holder) if *holder == status.node.name => None,
         Some(holder) => Some(format!("{holder} holds {}: run this there.", floating.address)),
         None => Some(format!("Nobody is known to hold {} now.", floating.address)),
@@ -81,23 +82,24 @@ pub fn check_key_repair(record: &Record, settings: &Settings) -> Result<(), &'st
 
 /// Checks that `muster founding open`, which allows creating a new cluster, can run here.
 pub fn check_founding_open(record: &Record, settings: &Settings) -> Result<(), String> {
-    Err(if let Some(known) = &record.certificate {
-        format!(
+    if let Some(known) = &record.certificate {
+        return Err(format!(
             "this machine knows a cluster, which {} at {} created, and joins that one. Nothing was changed. \
              If that cluster was never fully created, see muster founding annul",
             known.founder_name, known.founder_address
-        )
-    } else if settings.founding == FoundingMode::Never {
-        "this machine has founding = \"never\" and would not take part: set founding = \"auto\" first, and \
-         restart muster"
-            .into()
-    } else if settings.token.cluster().is_none() {
-        "this machine has a worker token, which creates no cluster. Run this on a machine with the cluster \
-         token"
-            .into()
-    } else {
-        return Ok(());
-    })
+        ));
+    }
+    if settings.founding == FoundingMode::Never {
+        let refusal = "this machine has founding = \"never\" and would not take part: set \
+                       founding = \"auto\" first, and restart muster";
+        return Err(refusal.into());
+    }
+    if settings.token.cluster().is_none() {
+        let refusal = "this machine has a worker token, which creates no cluster. Run this on a machine with \
+                       the cluster token";
+        return Err(refusal.into());
+    }
+    Ok(())
 }
 
 /// The machines that object to `muster founding annul`, without those that the operator has declared `destroyed`.
@@ -116,10 +118,10 @@ pub fn list_annulment_objectors(
         "Muster's service does not run, so nobody can tell who holds the cluster's data; nothing was \
          changed. Start Muster first: systemctl start muster",
     )?;
-    Ok(status.against.clone().map(|mut objections| {
-        objections.annulment.silent.retain(|name| !destroyed.contains(name));
-        objections.annulment
-    }))
+    let Some(objections) = &status.against else { return Ok(None) };
+    let mut objectors = objections.annulment.clone();
+    objectors.silent.retain(|name| !destroyed.contains(name));
+    Ok(Some(objectors))
 }
 
 /// What `muster recover` starts from on this machine.
@@ -137,32 +139,36 @@ pub enum RecoverySource<'a> {
 impl<'a> RecoverySource<'a> {
     pub fn of(record: &Record, status: &Status, backup: Option<&'a str>) -> Result<Self, String> {
         if record.certificate.is_none() {
-            return Ok(Self::AllLost(backup.ok_or(
-                "no certificate is known here: there is no cluster to recover; see muster why. To restore a \
-                 cluster from its backups: muster recover --from latest",
-            )?));
+            let refusal = "no certificate is known here: there is no cluster to recover; see muster why. To \
+                           restore a cluster from its backups: muster recover --from latest";
+            return backup.map(Self::AllLost).ok_or_else(|| refusal.to_owned());
         }
-        let servers = || status.peers.iter().filter(|peer| peer.role == Role::Server);
-        let has_live_voter = servers().any(|peer| peer.live && peer.voter == Some(true));
-        let names = Vec::from_iter(BTreeSet::from_iter(servers().map(|peer| &*peer.name)));
-        let advice = match (&record.data, backup) {
-            (Data::Recovering { number, .. }, _) => return Ok(Self::UnderWay(*number)),
-            (Data::Member { role: Role::Server, .. }, _) => {
-                return Ok(backup.map_or(Self::OwnData, Self::Backup));
-            }
+        let mut live_servers = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
+        let has_live_voter = live_servers.any(|peer| peer.voter == Some(true));
+        match (&record.data, backup) {
+            (Data::Recovering { number, .. }, _) => Ok(Self::UnderWay(*number)),
+            (Data::Member { role: Role::Server, .. }, None) => Ok(Self::OwnData),
+            (Data::Member { role: Role::Server, .. }, Some(backup)) => Ok(Self::Backup(backup)),
             // This machine is an agent or is new, so it has no server's data, and no voter is left.
             (Data::None | Data::Joining { .. } | Data::Member { .. }, Some(backup)) if !has_live_voter => {
-                return Ok(Self::AllLost(backup));
+                Ok(Self::AllLost(backup))
             }
-            _ if names.is_empty() => {
-                "No server is known here. With a backup: muster recover --from latest. Without one: muster \
-                 founding annul"
-                    .to_owned()
-            }
-            _ => format!("Run this on the server whose data you want to keep: {}", names.join(" or ")),
-        };
-        Err(format!("this machine has no data of a server of the cluster. Nothing was changed. {advice}"))
+            _ => Err(refuse_recovery_without_data(status)),
+        }
     }
+}
+
+fn refuse_recovery_without_data(status: &Status) -> String {
+    let servers = status.peers.iter().filter(|peer| peer.role == Role::Server);
+    let names = BTreeSet::from_iter(servers.map(|peer| &*peer.name));
+    let advice = if names.is_empty() {
+        "No server is known here. With a backup: muster recover --from latest. Without one: muster \
+         founding annul"
+            .to_owned()
+    } else {
+        format!("Run this on the server whose data you want to keep: {}", Vec::from_iter(names).join(" or "))
+    };
+    format!("this machine has no data of a server of the cluster. Nothing was changed. {advice}")
 }
 
 /// Whether this server still votes, but disputes another server's recovery. `muster recover` here then only

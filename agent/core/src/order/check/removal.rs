@@ -24,16 +24,13 @@ pub fn select_machine<'a>(known: &'a [StatusPeer], wanted: &str) -> Result<Optio
         known.iter().filter(|peer| peer.name == wanted || wanted.parse() == Ok(peer.address)).collect();
     // Live machines come first, then serving ones, then the most recently heard.
     candidates.sort_by_key(|peer| (!peer.live, !peer.serves(), peer.silent_seconds.unwrap_or(u64::MAX)));
-    let live = || candidates.iter().filter(|peer| peer.live);
-    if live().any(|peer| peer.address != candidates[0].address) {
-        let line = |peer: &&StatusPeer| {
+    let live = Vec::from_iter(candidates.iter().copied().filter(|peer| peer.live));
+    if live.iter().any(|peer| peer.address != live[0].address) {
+        let choices = String::from_iter(live.iter().map(|peer| {
             format!("\n  muster remove {}    {}, {}", peer.address, peer.role_word(), peer.state())
-        };
-        return Err(format!(
-            "{} have the name {wanted}. Choose one by its address:{}",
-            counted(live().count(), "machine"),
-            live().map(line).collect::<String>()
-        ));
+        }));
+        let machines = counted(live.len(), "machine");
+        return Err(format!("{machines} have the name {wanted}. Choose one by its address:{choices}"));
     }
     Ok(candidates.first().copied())
 }
@@ -47,32 +44,37 @@ pub fn plan(
     addresses: &[String],
     record: &Record,
 ) -> Result<Removal, String> {
+    let Some(peer) = machine else { return plan_silent_removal(node, record) };
     let name = node.name;
     let is_node_address = |address: IpAddr| addresses.contains(&address.to_string());
+    let owns_node = is_node_address(peer.address);
     let node_has_known_owner = status.node.address.is_some_and(is_node_address)
-        || status.peers.iter().any(|peer| peer.name == name && is_node_address(peer.address));
-    let is_another_machines_node = |peer: &StatusPeer| node_has_known_owner && !is_node_address(peer.address);
-    let only_node_remains =
-        |peer: &StatusPeer| peer.has_left() && !node.is_voter && is_node_address(peer.address);
-    // The request to leave may reach only a machine that is serving. One that is already leaving needs no request.
-    let may_miss_request = |peer: &StatusPeer| peer.phase != Phase::Serving && peer.why != Rule::Leaving;
-    match machine {
-        Some(peer) if is_another_machines_node(peer) => Err(format!(
-            "the Node {name} belongs to the machine at {}, not to the one at {1}. To take that one out, on {1}: muster uninstall",
-            addresses.join(", "),
-            peer.address
-        )),
-        Some(peer) if only_node_remains(peer) => Ok(Removal::DeleteNode),
-        Some(peer) if peer.live && may_miss_request(peer) => Err(format!(
+        || status.peers.iter().any(|other| other.name == name && is_node_address(other.address));
+    if !owns_node && node_has_known_owner {
+        let owner = addresses.join(", ");
+        let address = peer.address;
+        return Err(format!(
+            "the Node {name} belongs to the machine at {owner}, not to the one at {address}. To take that one out, on {address}: muster uninstall"
+        ));
+    }
+    if owns_node && peer.has_left() && !node.is_voter {
+        return Ok(Removal::DeleteNode);
+    }
+    if !peer.live {
+        return plan_silent_removal(node, record);
+    }
+    // Only a serving machine is sure to see the request to leave. One that is already leaving needs no request.
+    if peer.phase != Phase::Serving && peer.why != Rule::Leaving {
+        return Err(format!(
             "{name} is {}, and may not see the request. First, on {name}: muster leave --yes",
             peer.phase
-        )),
-        Some(peer) if peer.live => Ok(Removal::Leave(peer.id.clone())),
-        _ => node
-            .admit_deletion(record)
-            .map(|_| Removal::DeleteSilentNode)
-            .map_err(|refusal| refusal.to_string()),
+        ));
     }
+    Ok(Removal::Leave(peer.id.clone()))
+}
+
+fn plan_silent_removal(node: NodeToRemove<'_>, record: &Record) -> Result<Removal, String> {
+    node.admit_deletion(record).map(|_| Removal::DeleteSilentNode).map_err(|refusal| refusal.to_string())
 }
 
 /// The Node to remove, with the facts that decide whether it may be deleted while its Muster does not answer.
@@ -116,8 +118,7 @@ impl NodeToRemove<'_> {
                 ),
                 declare_destroyed,
             ),
-            // Kubernetes frees the volumes of a deleted Node, and a machine that is only cut off still writes to
-            // them.
+            // Kubernetes frees a deleted Node's volumes, and a machine that is only cut off still writes to them.
             None if self.holds_volumes => {
                 (format!("{name} does not answer, and has volumes"), declare_destroyed)
             }

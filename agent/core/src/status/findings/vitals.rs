@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use super::{Finding, FixedBy, finding};
 use crate::gossip::Role;
 use crate::k3s::authority::{CA_ADVICE, CA_WARNING_SECONDS, is_ca};
-use crate::status::{Status, StatusEtcd, StatusOutOfMemory};
+use crate::status::{Status, StatusEtcd, StatusOutOfMemory, StatusVitals};
 use crate::types::{Rule, Why, format_duration, mebibytes};
 
 /// Muster renews certificates 30 days before they expire. After half of that time the renewal has failed.
 const CERTIFICATE_WARNING_SECONDS: i64 = 15 * 86_400;
-/// k3s adds every server's name to the API certificate, and removes none. That fails at 256 KiB of annotations that
-/// list the names (Kubernetes' limit), or at a certificate of 64 KiB (rustls's). At either limit, k3s's file with
-/// the certificate exceeds 256 KiB, given names of up to 63 characters. So a warning at this size comes early.
+/// k3s adds every server's name to the API certificate, and removes none. The API breaks once the names outgrow
+/// Kubernetes' limit for annotations (256 KiB) or rustls's limit for a certificate (64 KiB). By then k3s's file with
+/// the certificate is larger than 256 KiB, so a warning at this size of the file comes in good time.
 const API_CERTIFICATE_WARNING_BYTES: u64 = 100 << 10;
 /// The largest quota that etcd recommends.
 const MAX_QUOTA: u64 = 8 << 30;
@@ -27,6 +27,25 @@ pub(super) fn findings(status: &Status, now_unix: i64, found: &mut Vec<Finding>)
     if let Some(etcd) = &vitals.etcd {
         add_etcd_findings(etcd, found);
     }
+    add_missing_pods(vitals, found);
+    add_idle_components(vitals, found);
+    add_expiring_certificates(&vitals.certificates, now_unix, found);
+    if vitals.api_certificate_bytes.is_some_and(|bytes| bytes > API_CERTIFICATE_WARNING_BYTES) {
+        let detail =
+            "the API's certificate names hundreds of former servers, and will grow too large for clients";
+        let next = "replace it, without a restart: docs/ageing.md#replace-the-apis-certificate";
+        found.push(finding(FixedBy::You, None, Why::new(Rule::ApiCertificateLarge, detail, next)));
+    }
+    if let Some(event) = &vitals.out_of_memory {
+        found.push(describe_oom(event));
+    }
+    if let Some(plans) = vitals.upgrade_plans {
+        found.push(finding(FixedBy::Nobody, None, plans.why(Rule::UpgradePlans)));
+    }
+    add_version_skew(status, found);
+}
+
+fn add_missing_pods(vitals: &StatusVitals, found: &mut Vec<Finding>) {
     for workload in vitals.lacking.iter().filter(|workload| workload.seconds >= MISSING_POD_GRACE_SECONDS) {
         let cause = workload.cause.as_ref().map_or_else(String::new, |cause| format!(" ({cause})"));
         let detail = format!("{} lacks {} of its pods{cause}", workload.name, workload.pods);
@@ -34,78 +53,83 @@ pub(super) fn findings(status: &Status, now_unix: i64, found: &mut Vec<Finding>)
         let why = Why::new(Rule::SystemPodsMissing, detail, next);
         found.push(finding(FixedBy::You, Some(workload.seconds), why));
     }
-    // `idle` lists components, such as kube-scheduler, whose Lease is not renewed. While etcd has an alarm, no Lease
-    // can be renewed, so they are only a symptom.
-    let has_alarm = vitals.etcd.as_ref().is_some_and(|etcd| !etcd.alarms.is_empty());
-    if !has_alarm {
-        for (part, seconds) in &vitals.idle {
-            let detail = format!("{part} has stopped working");
-            let next = format!(
-                "run kubectl -n kube-system delete lease {part}: a server that works takes it; if none does, restart k3s on the servers, one after the other"
-            );
-            found.push(finding(FixedBy::You, Some(*seconds), Why::new(Rule::KubernetesIdle, detail, next)));
-        }
+}
+
+/// Reports the components, such as kube-scheduler, that no longer renew their Lease.
+fn add_idle_components(vitals: &StatusVitals, found: &mut Vec<Finding>) {
+    // While etcd has an alarm, no Lease can be renewed, so an idle component is only a symptom.
+    if vitals.etcd.as_ref().is_some_and(|etcd| !etcd.alarms.is_empty()) {
+        return;
     }
-    found.extend(find_expiring_certificates(&vitals.certificates, now_unix));
-    if vitals.api_certificate_bytes.is_some_and(|bytes| bytes > API_CERTIFICATE_WARNING_BYTES) {
-        let detail =
-            "the API's certificate names hundreds of former servers, and will grow too large for clients";
-        let next = "replace it, without a restart: docs/ageing.md#replace-the-apis-certificate";
-        found.push(finding(FixedBy::You, None, Why::new(Rule::ApiCertificateLarge, detail, next)));
+    for (component, seconds) in &vitals.idle {
+        let detail = format!("{component} has stopped working");
+        let next = format!(
+            "run kubectl -n kube-system delete lease {component}: a server that works takes it; if none does, restart k3s on the servers, one after the other"
+        );
+        found.push(finding(FixedBy::You, Some(*seconds), Why::new(Rule::KubernetesIdle, detail, next)));
     }
-    found.extend(vitals.out_of_memory.as_ref().map(describe_oom));
-    found.extend(
-        vitals.upgrade_plans.map(|plans| finding(FixedBy::Nobody, None, plans.why(Rule::UpgradePlans))),
-    );
-    add_version_skew(status, found);
 }
 
 fn describe_oom(event: &StatusOutOfMemory) -> Finding {
-    let killed = event.victim.as_ref().map(|victim| format!("the kernel OOM-killed the process {victim}"));
-    let results: Vec<String> =
-        killed.into_iter().chain(event.has_k3s_died.then(|| "k3s died".to_owned())).collect();
+    let mut results = Vec::new();
+    if let Some(victim) = &event.victim {
+        results.push(format!("the kernel OOM-killed the process {victim}"));
+    }
+    if event.has_k3s_died {
+        results.push("k3s died".to_owned());
+    }
     let detail = format!("memory ran out {} ago: {}", format_duration(event.seconds), results.join(", and "));
     let next = "give pods a memory limit, or use a larger machine. To see whether memory is reserved for k3s: muster doctor";
 
     finding(FixedBy::Nobody, None, Why::new(Rule::OutOfMemory, detail, next))
 }
 
-/// Reports the CA and the leaf certificate that expire first, if they expire soon. `all` maps files to expiries.
-fn find_expiring_certificates(all: &BTreeMap<String, i64>, now_unix: i64) -> impl Iterator<Item = Finding> {
-    let describe_first = |is_wanted: fn(&str) -> bool, within: i64| {
-        let (file, ends) = all.iter().filter(|(file, _)| is_wanted(file)).min_by_key(|(_, ends)| **ends)?;
-        let left = ends - now_unix;
-        let is_clock_unset = now_unix <= 0;
-        if is_clock_unset || left >= within {
-            return None;
-        }
-        let time = format_duration(left.unsigned_abs());
-        Some(if left <= 0 {
-            format!("{file} expired {time} ago")
-        } else {
-            format!("{file} expires in {time}")
-        })
-    };
+/// Reports the CA and the leaf certificate that expire first, if they expire soon.
+fn add_expiring_certificates(expiries: &BTreeMap<String, i64>, now_unix: i64, found: &mut Vec<Finding>) {
+    let is_clock_unset = now_unix <= 0;
+    if is_clock_unset {
+        return;
+    }
+    let certificates = || expiries.iter().map(|(file, expiry)| (file.as_str(), expiry - now_unix));
+    let first_ca = certificates().filter(|(file, _)| is_ca(file)).min_by_key(|(_, left)| *left);
+    let first_leaf = certificates().filter(|(file, _)| !is_ca(file)).min_by_key(|(_, left)| *left);
 
-    let restart = "restart k3s here, which renews it: systemctl restart k3s, or k3s-agent on an agent";
-    let ca =
-        describe_first(is_ca, CA_WARNING_SECONDS).map(|detail| Why::new(Rule::CaEnds, detail, CA_ADVICE));
-    let leaf = describe_first(|file| !is_ca(file), CERTIFICATE_WARNING_SECONDS)
-        .map(|detail| Why::new(Rule::CertificateEnds, detail, restart));
-    ca.into_iter().chain(leaf).map(|why| finding(FixedBy::You, None, why))
+    if let Some((file, seconds_left)) = first_ca
+        && seconds_left < CA_WARNING_SECONDS
+    {
+        let detail = describe_expiry(file, seconds_left);
+        found.push(finding(FixedBy::You, None, Why::new(Rule::CaEnds, detail, CA_ADVICE)));
+    }
+    if let Some((file, seconds_left)) = first_leaf
+        && seconds_left < CERTIFICATE_WARNING_SECONDS
+    {
+        let detail = describe_expiry(file, seconds_left);
+        let next = "restart k3s here, which renews it: systemctl restart k3s, or k3s-agent on an agent";
+        found.push(finding(FixedBy::You, None, Why::new(Rule::CertificateEnds, detail, next)));
+    }
+}
+
+fn describe_expiry(file: &str, seconds_left: i64) -> String {
+    let time = format_duration(seconds_left.unsigned_abs());
+    if seconds_left <= 0 { format!("{file} expired {time} ago") } else { format!("{file} expires in {time}") }
 }
 
 /// Reports an etcd database that is full, or above 80% of its quota.
 fn find_space_problem(etcd: &StatusEtcd) -> Option<Finding> {
-    let bytes_and_quota = etcd.bytes.zip(etcd.quota_bytes);
-    let size = bytes_and_quota.map(|(bytes, quota)| format!("{} of {}", mebibytes(bytes), mebibytes(quota)));
-    let (rule, mut detail) = if etcd.alarms.iter().any(|alarm| alarm == "NOSPACE") {
-        let size = size.map_or_else(String::new, |size| format!(" ({size})"));
-        (Rule::EtcdFull, format!("etcd's database is full{size}: the cluster rejects all changes"))
-    } else if bytes_and_quota.is_some_and(|(bytes, quota)| bytes > quota / 5 * 4) {
-        (Rule::EtcdNearlyFull, format!("etcd uses {}", size?))
-    } else {
-        return None;
+    let is_full = etcd.alarms.iter().any(|alarm| alarm == "NOSPACE");
+    let usage = |bytes: u64, quota: u64| format!("{} of {}", mebibytes(bytes), mebibytes(quota));
+    let (rule, mut detail) = match etcd.bytes.zip(etcd.quota_bytes) {
+        Some((bytes, quota)) if is_full => (
+            Rule::EtcdFull,
+            format!("etcd's database is full ({}): the cluster rejects all changes", usage(bytes, quota)),
+        ),
+        None if is_full => {
+            (Rule::EtcdFull, "etcd's database is full: the cluster rejects all changes".to_owned())
+        }
+        Some((bytes, quota)) if bytes > quota / 5 * 4 => {
+            (Rule::EtcdNearlyFull, format!("etcd uses {}", usage(bytes, quota)))
+        }
+        _ => return None,
     };
     if etcd.frees_space {
         let next = "Muster compacts etcd, and defragments one server at a time";
@@ -133,7 +157,6 @@ fn find_space_problem(etcd: &StatusEtcd) -> Option<Finding> {
 
 fn add_etcd_findings(etcd: &StatusEtcd, found: &mut Vec<Finding>) {
     found.extend(find_space_problem(etcd));
-    let mut add = |fixed_by, why| found.push(finding(fixed_by, None, why));
     if let Some(alarm) = etcd.alarms.iter().find(|alarm| *alarm != "NOSPACE") {
         let (damaged_servers, next) = match etcd.damaged.first() {
             // The advice names only one server, because resetting two at once may break the quorum.
@@ -146,7 +169,7 @@ fn add_etcd_findings(etcd: &StatusEtcd, found: &mut Vec<Finding>) {
             None => ("a server".to_owned(), "change no server before it is known which one it is".to_owned()),
         };
         let detail = format!("etcd raised the alarm {alarm}: the data of {damaged_servers} are damaged");
-        add(FixedBy::You, Why::new(Rule::EtcdDamaged, detail, next));
+        found.push(finding(FixedBy::You, None, Why::new(Rule::EtcdDamaged, detail, next)));
     }
     if let Some((took, limit)) = etcd.write_p99_seconds.zip(etcd.write_limit_seconds)
         && took > limit
@@ -157,7 +180,7 @@ fn add_etcd_findings(etcd: &StatusEtcd, found: &mut Vec<Finding>) {
             limit * 1e3
         );
         let next = "move /var/lib/rancher to a faster disk, or let a machine with a better one be the server";
-        add(FixedBy::Nobody, Why::new(Rule::EtcdDiskSlow, detail, next));
+        found.push(finding(FixedBy::Nobody, None, Why::new(Rule::EtcdDiskSlow, detail, next)));
     }
 }
 
@@ -175,15 +198,22 @@ struct MachineVersion<'a> {
     version: &'a str,
 }
 
+impl<'a> MachineVersion<'a> {
+    fn parse(name: &'a str, role: Role, version: &'a str) -> Option<Self> {
+        Some(Self { minor: minor(version)?, name, role, version })
+    }
+}
+
 /// Reports an unsupported version skew: servers more than one minor release apart, an agent that is newer than a
 /// server, or an agent that is too old.
 fn add_version_skew(status: &Status, found: &mut Vec<Finding>) {
-    let own = (status.node.name.as_str(), status.node.role, status.k3s.version.as_str());
-    let peers = status.peers.iter().filter(|peer| peer.live);
-    let peers = peers.filter_map(|peer| Some((peer.name.as_str(), peer.role, peer.k3s_version.as_deref()?)));
-    let machines = Vec::from_iter(peers.chain([own]).filter_map(|(name, role, version)| {
-        Some(MachineVersion { minor: minor(version)?, name, role, version })
-    }));
+    let mut machines = Vec::new();
+    for peer in status.peers.iter().filter(|peer| peer.live) {
+        let Some(version) = &peer.k3s_version else { continue };
+        machines.extend(MachineVersion::parse(&peer.name, peer.role, version));
+    }
+    machines.extend(MachineVersion::parse(&status.node.name, status.node.role, &status.k3s.version));
+
     let servers = || machines.iter().filter(|machine| machine.role == Role::Server);
     let agents = || machines.iter().filter(|machine| machine.role == Role::Agent);
     let (Some(oldest_server), Some(newest_server)) = (servers().min(), servers().max()) else { return };

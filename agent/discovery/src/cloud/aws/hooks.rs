@@ -48,6 +48,7 @@ impl HookKind {
         }
     }
 
+    /// Whether this hook can be the one that holds an instance in this lifecycle state.
     fn may_wait_in(self, state: &str) -> bool {
         match state {
             "Pending:Wait" => self == Self::Launch,
@@ -81,8 +82,8 @@ pub(super) struct Transition {
     hooks: Option<Vec<Hook>>,
     /// `None` once no hook is left to serve.
     next_call_at: Option<Instant>,
-    back_off: Duration,
-    awaits_arrival: bool,
+    retry_delay: Duration,
+    is_held_by_launch_hook: bool,
     due_consent: Option<Consent>,
     /// When the termination hook runs out without another heartbeat.
     termination_held_until: Option<Instant>,
@@ -97,8 +98,8 @@ impl Transition {
             answers: Answers::default(),
             hooks: None,
             next_call_at: Some(now),
-            back_off: POLL_INTERVAL,
-            awaits_arrival: false,
+            retry_delay: POLL_INTERVAL,
+            is_held_by_launch_hook: false,
             due_consent: None,
             termination_held_until: None,
             failure: None,
@@ -117,16 +118,17 @@ impl Transition {
         });
     }
 
+    /// Plans the next call after one that returned a pause, `None` for "no further call", or a failure.
     fn schedule(&mut self, outcome: Result<Option<Duration>, GroupFailure>, now: Instant) {
         match outcome {
             Ok(pause) => {
                 self.next_call_at = pause.map(|pause| now + pause);
-                self.back_off = POLL_INTERVAL;
+                self.retry_delay = POLL_INTERVAL;
                 self.failure = None;
             }
             Err(failure) => {
-                self.next_call_at = Some(now + self.back_off);
-                self.back_off = SHORTEST_TIMEOUT.min(self.back_off * 2);
+                self.next_call_at = Some(now + self.retry_delay);
+                self.retry_delay = SHORTEST_TIMEOUT.min(self.retry_delay * 2);
                 self.failure = Some(failure);
             }
         }
@@ -138,8 +140,13 @@ impl SpotNotice {
         let Some(end) = &self.time else { return SPOT_NOTICE_PERIOD };
 
         // Instead of parsing `end`, try each second from now until it is reached: these timestamps sort as text.
-        let has_ended = |seconds: &u64| clock::utc(now_unix.saturating_add_unsigned(*seconds)) + "Z" >= *end;
-        (0..SPOT_NOTICE_PERIOD.as_secs()).find(has_ended).map_or(SPOT_NOTICE_PERIOD, Duration::from_secs)
+        for seconds in 0..SPOT_NOTICE_PERIOD.as_secs() {
+            let timestamp = clock::utc(now_unix.saturating_add_unsigned(seconds)) + "Z";
+            if timestamp >= *end {
+                return Duration::from_secs(seconds);
+            }
+        }
+        SPOT_NOTICE_PERIOD
     }
 }
 
@@ -158,8 +165,6 @@ impl Aws {
         {
             seen.notice_period = Some(notice.count_time_left(clock::wall_seconds()));
         }
-        // AWS reclaims a spot instance after its notice, and no hook can delay that.
-        let is_reclaimed = seen.notice_period.is_some();
 
         let Some(target) = self.read_target_state(api).await? else { return Ok(seen) };
         seen.has_lifecycle = true;
@@ -171,29 +176,46 @@ impl Aws {
 
         let ongoing = self.transition.take().filter(|transition| transition.target == target);
         let mut transition = ongoing.unwrap_or_else(|| Transition::begin(target, now));
-        let have_answers_changed = answers != transition.answers;
-        if transition.next_call_at.is_some_and(|at| now >= at || have_answers_changed) {
-            // Withdraw a consent that was based on the earlier answers, even if the following call fails.
-            if have_answers_changed {
-                transition.due_consent = None;
-            }
-            transition.answers = answers;
-            let outcome = self.advance(api, &mut transition, now).await;
-            transition.schedule(outcome, now);
-        }
+        self.advance_if_due(api, &mut transition, answers, now).await;
 
         seen.id.clone_from(&self.group_id);
-        seen.is_held_by_launch_hook = transition.awaits_arrival;
+        seen.is_held_by_launch_hook = transition.is_held_by_launch_hook;
         seen.due_consent.clone_from(&transition.due_consent);
-        seen.is_held_by_termination_hook =
-            !is_reclaimed && transition.termination_held_until.is_some_and(|until| now < until);
         seen.failure.clone_from(&transition.failure);
-        if seen.is_held_by_termination_hook && seen.failure.is_some() {
-            let time_left = transition.termination_held_until.map(|until| until - now);
-            seen.hook_expires_in = time_left.filter(|left| *left <= EXPIRY_WARNING_PERIOD);
+        // AWS reclaims a spot instance after its notice, and no hook can delay that.
+        let has_spot_notice = seen.notice_period.is_some();
+        if !has_spot_notice
+            && let Some(held_until) = transition.termination_held_until
+            && now < held_until
+        {
+            seen.is_held_by_termination_hook = true;
+            let time_left = held_until - now;
+            if transition.failure.is_some() && time_left <= EXPIRY_WARNING_PERIOD {
+                seen.hook_expires_in = Some(time_left);
+            }
         }
         self.transition = Some(transition);
         Ok(seen)
+    }
+
+    /// Calls the API if the pause is over or the answers have changed, and schedules the next call.
+    async fn advance_if_due(
+        &mut self,
+        api: &Api,
+        transition: &mut Transition,
+        answers: Answers,
+        now: Instant,
+    ) {
+        let Some(next_call_at) = transition.next_call_at else { return };
+        if answers != transition.answers {
+            transition.answers = answers;
+            // Withdraw a consent that was based on the earlier answers, even if the following call fails.
+            transition.due_consent = None;
+        } else if now < next_call_at {
+            return;
+        }
+        let outcome = self.advance(api, transition, now).await;
+        transition.schedule(outcome, now);
     }
 
     /// Serves each hook that is waiting for this instance. Returns the pause until the next call, if one is
@@ -210,11 +232,11 @@ impl Aws {
         };
         self.group_id = Some(identify_group(&member.group));
 
-        let hooks = match transition.hooks.clone() {
-            Some(hooks) => hooks,
-            None => transition.hooks.insert(self.describe_hooks(api, &member.group).await?).clone(),
-        };
-        transition.awaits_arrival = false;
+        if transition.hooks.is_none() {
+            transition.hooks = Some(self.describe_hooks(api, &member.group).await?);
+        }
+        let hooks = transition.hooks.clone().unwrap_or_default();
+        transition.is_held_by_launch_hook = false;
         transition.due_consent = None;
         if hooks.is_empty() || member.state == transition.target {
             return Ok(None);
@@ -226,10 +248,10 @@ impl Aws {
                 self.serve_hook(api, &member, hook, transition, now).await?;
                 pause = LONGEST_HEARTBEAT_INTERVAL.min(hook.timeout / 3);
             } else if hook.kind == HookKind::Terminate {
-                // The termination hook has not begun yet, because the group first deregisters the instance from
-                // its load balancers. The instance then still has the hook's whole timeout ahead of it.
-                transition.termination_held_until =
-                    (member.state == "Terminating").then(|| now + hook.timeout);
+                // In the state `Terminating`, the group deregisters the instance from its load balancers. The hook
+                // begins only afterwards, so its whole timeout is still ahead.
+                let is_hook_ahead = member.state == "Terminating";
+                transition.termination_held_until = is_hook_ahead.then(|| now + hook.timeout);
             }
         }
         Ok(Some(pause))
@@ -245,27 +267,44 @@ impl Aws {
         now: Instant,
     ) -> Result<(), GroupFailure> {
         let answers = transition.answers;
-        let is_launch = hook.kind == HookKind::Launch;
-
-        let is_done = if is_launch { answers.has_arrived } else { answers.may_go };
+        let is_done = match hook.kind {
+            HookKind::Launch => answers.has_arrived,
+            HookKind::Terminate => answers.may_go,
+        };
         if is_done {
             transition.offer_consent(hook.kind, &member.group);
             return Ok(());
         }
 
-        transition.awaits_arrival |= is_launch;
-        // A machine that cannot leave the cluster delays its termination for `HOOK_PERIOD` at most.
-        let is_leaving = answers.is_ending && now < transition.began_at + HOOK_PERIOD;
-        let needs_time = if is_launch { answers.needs_time } else { is_leaving };
-        if needs_time {
-            let parameters =
-                lifecycle_action_parameters(&member.group, hook.kind.name(), member.instance.clone());
-            let accepted = self.call_autoscaling(api, "RecordLifecycleActionHeartbeat", &parameters).await?;
-            if !is_launch {
-                transition.termination_held_until = accepted.is_some().then(|| now + hook.timeout);
+        match hook.kind {
+            HookKind::Launch => {
+                transition.is_held_by_launch_hook = true;
+                if answers.needs_time {
+                    self.send_heartbeat(api, member, hook.kind).await?;
+                }
+            }
+            HookKind::Terminate => {
+                let has_termination_notice = answers.is_ending;
+                // A machine that cannot leave the cluster delays its termination for `HOOK_PERIOD` at most.
+                if has_termination_notice && now < transition.began_at + HOOK_PERIOD {
+                    let is_hook_waiting = self.send_heartbeat(api, member, hook.kind).await?;
+                    transition.termination_held_until = is_hook_waiting.then(|| now + hook.timeout);
+                }
             }
         }
         Ok(())
+    }
+
+    /// Restarts a hook's timeout. Returns false if the hook does not wait for this instance.
+    async fn send_heartbeat(
+        &mut self,
+        api: &Api,
+        member: &Membership,
+        hook: HookKind,
+    ) -> Result<bool, GroupFailure> {
+        let parameters = lifecycle_action_parameters(&member.group, hook.name(), member.instance.clone());
+        let reply = self.call_autoscaling(api, "RecordLifecycleActionHeartbeat", &parameters).await?;
+        Ok(reply.is_some())
     }
 
     pub(super) async fn complete_hook(

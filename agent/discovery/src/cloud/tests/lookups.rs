@@ -167,7 +167,7 @@ async fn questions_after_missing_machines_that_hang_or_fail_do_not_cost_the_list
     let began = Instant::now();
     let found = lookup(&mut cloud).await.unwrap();
     assert_eq!(found.addresses.len(), 2);
-    assert!(began.elapsed() <= MISSING_LOOKUP_TIMEOUT, "{:?}", began.elapsed());
+    assert!(began.elapsed() <= MISSING_CHECKS_TIMEOUT, "{:?}", began.elapsed());
     assert_eq!(script.lock().unwrap().asked, ["i-0003"]);
     // A failed request proves nothing about the machine, and is repeated after the others.
     script.lock().unwrap().gone = Some(Err(broken("status 500")));

@@ -68,8 +68,24 @@ impl Advert {
         if self.from.is_delegated && other.from.is_delegated {
             return self.rank < other.rank;
         }
-        let order =
-            |advert: &Self| (advert.rank, !advert.was_alone, Reverse((advert.from.mac, advert.from.node)));
-        order(self) < order(other)
+        self.order_as_holder() < other.order_as_holder()
     }
+
+    fn order_as_holder(&self) -> HolderOrder {
+        HolderOrder {
+            rank: self.rank,
+            was_in_contact: !self.was_alone,
+            lowest_mac: Reverse(self.from.mac),
+            lowest_node: Reverse(self.from.node),
+        }
+    }
+}
+
+/// Of two holders, the greater one keeps the address. The first field that differs decides.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct HolderOrder {
+    rank: Option<Rank>,
+    was_in_contact: bool,
+    lowest_mac: Reverse<MacAddress>,
+    lowest_node: Reverse<IpAddr>,
 }

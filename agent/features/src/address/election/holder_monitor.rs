@@ -69,10 +69,10 @@ impl Holder {
 #[derive(Debug, Default)]
 pub(super) struct HolderMonitor {
     began_at: Instant,
-    /// The last sign of a living holder.
-    alive_at: Option<Instant>,
-    /// The last such sign other than ARP, which may come from a cache.
-    proven_alive_at: Option<Instant>,
+    /// The last advert of the holder, answered check, or new MAC address in ARP.
+    last_sign_of_life_at: Option<Instant>,
+    /// The same without ARP, which may come from a cache.
+    last_proof_of_life_at: Option<Instant>,
     advertised_holder: Option<IpAddr>,
     /// The MAC address of the last known holder.
     mac: Option<MacAddress>,
@@ -84,7 +84,7 @@ pub(super) struct HolderMonitor {
     mac_looked_up_at: Option<Instant>,
     /// Whether the holder has changed since the last answered check. The kernel's cache may then be stale, because
     /// some switches drop the new holder's announcements (gratuitous ARP).
-    has_moved: bool,
+    is_move_unconfirmed: bool,
     /// The holder at the last MAC lookup. A new holder needs a new lookup, because the former one may forward the
     /// checks, and so hide that a network filter blocks new clients.
     mac_looked_up_for: Option<IpAddr>,
@@ -108,33 +108,49 @@ impl HolderMonitor {
             self.is_reached = None;
         }
         if let Some(peer) = holder {
-            self.has_moved |= self.mac != Some(peer.advert.from.mac);
+            if self.mac != Some(peer.advert.from.mac) {
+                self.is_move_unconfirmed = true;
+            }
             self.mac = Some(peer.advert.from.mac);
             self.mac_confirmed_at = None;
-            self.alive_at = self.alive_at.max(Some(peer.heard_at));
-            self.proven_alive_at = self.proven_alive_at.max(Some(peer.heard_at));
+            self.last_sign_of_life_at = self.last_sign_of_life_at.max(Some(peer.heard_at));
+            self.last_proof_of_life_at = self.last_proof_of_life_at.max(Some(peer.heard_at));
         }
     }
 
     pub(super) fn note_answer(&mut self, now: Instant, answer: Answer) {
         self.answer = Some((now, answer));
-        if answer == Answer::Given {
-            self.alive_at = Some(now);
-            self.proven_alive_at = Some(now);
-            self.has_moved = false;
+        match answer {
+            Answer::Given => {
+                self.last_sign_of_life_at = Some(now);
+                self.last_proof_of_life_at = Some(now);
+                self.is_move_unconfirmed = false;
+                self.record_passed_check();
+            }
+            // Checks that still reach a hung predecessor show that the new holder's announcements are dropped.
+            Answer::Stalled if self.is_move_unconfirmed => self.record_failed_check(now, MISDIRECTED_TIME),
+            // The holder's Muster hangs, but clients still reach its kernel.
+            Answer::Stalled => self.record_passed_check(),
+            Answer::Missing => {
+                // If a check fails after the holder has changed, force one new MAC lookup.
+                if self.is_move_unconfirmed {
+                    self.is_move_unconfirmed = false;
+                    self.mac_looked_up_at = None;
+                }
+                self.record_failed_check(now, UNREACHABLE_TIME);
+            }
         }
-        // If a check fails after the holder has changed, force one new MAC lookup.
-        if answer == Answer::Missing && std::mem::take(&mut self.has_moved) {
-            self.mac_looked_up_at = None;
-        }
+    }
 
-        // Checks that still reach a hung predecessor show that the new holder's announcements are dropped.
-        let is_misdirected = answer == Answer::Stalled && self.has_moved;
-        let limit = if is_misdirected { MISDIRECTED_TIME } else { UNREACHABLE_TIME };
-        if answer != Answer::Missing && !is_misdirected {
-            self.failing_since = None;
-            self.is_reached = Some(true);
-        } else if now >= *self.failing_since.get_or_insert(now) + limit {
+    fn record_passed_check(&mut self) {
+        self.failing_since = None;
+        self.is_reached = Some(true);
+    }
+
+    /// The holder counts as unreachable once all checks have failed for `limit`.
+    fn record_failed_check(&mut self, now: Instant, limit: Duration) {
+        let failing_since = *self.failing_since.get_or_insert(now);
+        if now >= failing_since + limit {
             self.is_reached = Some(false);
         }
     }
@@ -142,21 +158,23 @@ impl HolderMonitor {
     /// Records that ARP shows the address at `mac`. A new MAC address counts as alive, so that it has time to
     /// answer a check. A repeated one proves nothing, because caches repeat it.
     pub(super) fn record_mac(&mut self, now: Instant, mac: MacAddress) {
-        if self.mac != Some(mac) {
-            let is_second_interface =
-                self.mac_confirmed_at.is_some_and(|at| now < at + DUPLICATE_ANSWER_WINDOW);
-            if self.advertised_holder.is_some() || is_second_interface {
-                return;
-            }
-            // If no MAC address was known before, the failed checks already went to `mac`, so it gets no more time.
-            let has_already_failed_checks = self.mac.is_none() && self.failing_since.is_some();
-            if !has_already_failed_checks {
-                self.alive_at = Some(now);
-            }
-            self.mac = Some(mac);
-            self.mac_looked_up_at = None;
+        if self.mac == Some(mac) {
+            self.mac_confirmed_at = Some(now);
+            return;
         }
+        let is_second_interface = self.mac_confirmed_at.is_some_and(|at| now < at + DUPLICATE_ANSWER_WINDOW);
+        if self.advertised_holder.is_some() || is_second_interface {
+            return;
+        }
+
+        // If no MAC address was known before, the failed checks already went to `mac`, so it gets no more time.
+        let has_already_failed_checks = self.mac.is_none() && self.failing_since.is_some();
+        if !has_already_failed_checks {
+            self.last_sign_of_life_at = Some(now);
+        }
+        self.mac = Some(mac);
         self.mac_confirmed_at = Some(now);
+        self.mac_looked_up_at = None;
     }
 
     pub(super) fn set_mac_if_unknown(&mut self, mac: MacAddress) {
@@ -167,13 +185,14 @@ impl HolderMonitor {
         if self.advertised_holder.is_some() {
             return self.mac.map(Holder::Peer);
         }
-        (now < self.alive_at? + self.timeout()).then_some(Holder::Unadvertised(self.mac))
+        let is_alive = self.last_sign_of_life_at.is_some_and(|at| now < at + self.timeout());
+        is_alive.then_some(Holder::Unadvertised(self.mac))
     }
 
     /// Until when this machine tells the others that the address has a holder. That ends one advert interval
     /// before its own timeout, because the others keep believing its last advert if this machine fails, too.
     pub(super) fn vouches_until(&self) -> Instant {
-        self.proven_alive_at.map_or(Instant::ZERO, |at| at + self.timeout() - ADVERT_INTERVAL)
+        self.last_proof_of_life_at.map_or(Instant::ZERO, |at| at + self.timeout() - ADVERT_INTERVAL)
     }
 
     pub(super) fn verdict(&self) -> Option<Verdict> {
@@ -181,7 +200,7 @@ impl HolderMonitor {
     }
 
     pub(super) fn silent_since(&self) -> Instant {
-        self.alive_at.unwrap_or(self.began_at)
+        self.last_sign_of_life_at.unwrap_or(self.began_at)
     }
 
     pub(super) fn has_checked_since(&self, since: Instant) -> bool {
@@ -201,29 +220,40 @@ impl HolderMonitor {
         self.checked_at = None;
     }
 
-    /// Returns the check to start now, if one is due. While adverts arrive, only a few machines (judges) check.
+    /// Returns the check that is due now, if any, and records it as started.
     pub(super) fn start_due_check(&mut self, now: Instant, is_judge: bool) -> Option<Check> {
-        let is_advertised =
-            self.advertised_holder.is_some() && now < self.silent_since() + ADVERT_OVERDUE_AFTER;
-        let is_failing = self.failing_since.is_some();
-        let is_healthy = is_advertised && !is_failing && self.is_reached.is_some();
+        // While the holder's adverts arrive, only a few machines (the judges) check.
+        let do_adverts_arrive = self.do_adverts_arrive(now);
+        if do_adverts_arrive && !is_judge {
+            return None;
+        }
+        let is_healthy = do_adverts_arrive && self.failing_since.is_none() && self.is_reached.is_some();
         let interval = if is_healthy { HEALTHY_CHECK_INTERVAL } else { ADVERT_INTERVAL };
-        let is_left_to_judges = is_advertised && !is_judge;
-        if is_left_to_judges || self.checked_at.is_some_and(|at| now < at + interval) {
+        if self.checked_at.is_some_and(|at| now < at + interval) {
             return None;
         }
         self.checked_at = Some(now);
 
-        // Without adverts, use the cache, because a lost lookup would make a living holder seem dead.
-        let lifetime = if is_failing { FAILED_CACHE_LIFETIME } else { CACHE_LIFETIME };
-        let is_lookup_current =
-            |at: Instant| now < at + lifetime && self.mac_looked_up_for == self.advertised_holder;
-        if self.mac_looked_up_at.is_some_and(|at| !is_advertised || is_lookup_current(at)) {
+        if !self.needs_mac_lookup(now) {
             return Some(Check::Cached);
         }
         self.mac_looked_up_at = Some(now);
         self.mac_looked_up_for = self.advertised_holder;
         Some(Check::Fresh)
+    }
+
+    fn do_adverts_arrive(&self, now: Instant) -> bool {
+        self.advertised_holder.is_some() && now < self.silent_since() + ADVERT_OVERDUE_AFTER
+    }
+
+    fn needs_mac_lookup(&self, now: Instant) -> bool {
+        let Some(looked_up_at) = self.mac_looked_up_at else { return true };
+        // Without adverts, use the cache, because a lost lookup would make a living holder seem dead.
+        if !self.do_adverts_arrive(now) {
+            return false;
+        }
+        let lifetime = if self.failing_since.is_some() { FAILED_CACHE_LIFETIME } else { CACHE_LIFETIME };
+        now >= looked_up_at + lifetime || self.mac_looked_up_for != self.advertised_holder
     }
 
     pub(super) fn deadlines(&self) -> [Instant; 4] {

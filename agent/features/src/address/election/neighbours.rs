@@ -23,9 +23,10 @@ const LONE_ANNOUNCEMENT_COUNT: u32 = 2;
 const REMINDER_DELAY: Duration = Duration::from_secs(15);
 /// A rival that is silent for this time is gone.
 const RIVAL_LIFETIME: Duration = Duration::from_millis(3_500);
-/// How long a holder tolerates a rival. Each holder adds its own number of steps, so that two do not yield together.
+/// How long a holder tolerates a rival. The two extensions keep two holders from yielding at the same moment.
 const RIVAL_TIMEOUT: Duration = Duration::from_secs(4);
-const RIVAL_TIMEOUT_STEP: Duration = Duration::from_secs(2);
+const EXTENSION_WITH_PARTNERS: Duration = Duration::from_secs(4);
+const EXTENSION_WITH_LOWER_MAC: Duration = Duration::from_secs(2);
 /// Behind a caching switch, a live rival needs one probe to notice the rival test, and this machine needs another to
 /// notice the rival's defence.
 const RIVAL_TEST_DURATION: Duration = Duration::from_secs(2 * SLOW_PROBE_INTERVAL.as_secs() + 1);
@@ -78,9 +79,12 @@ impl Neighbours {
         self.router = Some(mac);
         self.rival.take_if(|rival| rival.mac == mac);
 
-        // The router has answered. If that took long, the link was down. Then announce, because another machine may
-        // have drawn the clients to itself, and died. If it lives, its election messages arrive during the delay.
-        if self.link_in_doubt_since.take().is_some_and(|since| now >= since + FAST_PROBE_INTERVAL) {
+        let Some(since) = self.link_in_doubt_since.take() else { return };
+        // A late answer from the router means that the link was down. Another machine may have drawn the clients to
+        // itself meanwhile, and died, so announce again. Wait a moment first: if that machine lives, its election
+        // messages arrive in that time.
+        let was_link_down = now >= since + FAST_PROBE_INTERVAL;
+        if was_link_down {
             self.announce_from(now + ANNOUNCEMENT_INTERVAL);
         }
     }
@@ -94,7 +98,7 @@ impl Neighbours {
     }
 
     /// Records the holder's MAC address, and returns the previous one.
-    pub(super) fn note_holder(&mut self, mac: MacAddress) -> Option<MacAddress> {
+    pub(super) fn replace_holder(&mut self, mac: MacAddress) -> Option<MacAddress> {
         self.holder.replace(mac)
     }
 
@@ -107,11 +111,14 @@ impl Neighbours {
         }
     }
 
+    /// Forgets a silent rival, and ends a rival test whose time is up. Either is a reason to announce again.
     pub(super) fn expire(&mut self, now: Instant) {
-        if now >= self.rival_heard_at + RIVAL_LIFETIME && self.rival.take().is_some() {
+        if self.rival.is_some() && now >= self.rival_heard_at + RIVAL_LIFETIME {
+            self.rival = None;
             self.announce_from(now);
         }
-        if self.rival_test_until.take_if(|end| now >= *end).is_some() {
+        if self.rival_test_until.is_some_and(|end| now >= end) {
+            self.rival_test_until = None;
             self.announce_from(now);
         }
     }
@@ -124,14 +131,21 @@ impl Neighbours {
         self.rival_heard_at
     }
 
-    /// Whether this holder must give way, because a rival has answered during the rival test or for too long. Having
-    /// partners, and then having the lower MAC address, each let a holder wait longer.
+    /// Whether this holder must give way, because a rival has answered during the rival test or for too long.
     pub(super) fn must_yield_to_rival(&self, own_mac: MacAddress, is_alone: bool) -> bool {
         let Some(rival) = self.rival else { return false };
-        let steps = 2 * u32::from(!is_alone) + u32::from(own_mac < rival.mac);
+        if self.rival_test_until.is_some() {
+            return true;
+        }
 
-        self.rival_test_until.is_some()
-            || self.rival_heard_at >= rival.since + RIVAL_TIMEOUT + steps * RIVAL_TIMEOUT_STEP
+        let mut timeout = RIVAL_TIMEOUT;
+        if !is_alone {
+            timeout += EXTENSION_WITH_PARTNERS;
+        }
+        if own_mac < rival.mac {
+            timeout += EXTENSION_WITH_LOWER_MAC;
+        }
+        self.rival_heard_at >= rival.since + timeout
     }
 
     /// Schedules a new holder's announcements. If a rival is known, the rival test begins. It has only one
@@ -157,12 +171,16 @@ impl Neighbours {
             self.reminder_at = Some(now + REMINDER_DELAY);
             self.announcements_left = 0;
         }
+        // A machine without partners may be the one that is cut off, so it leaves the clients to the others.
         if partner_count == 0 {
             return;
         }
 
-        let is_reminder_due = self.reminder_at.take_if(|at| now >= *at).is_some() && has_api;
-        if partner_count != previous_count || is_reminder_due {
+        let is_reminder_due = self.reminder_at.is_some_and(|at| now >= at);
+        if is_reminder_due {
+            self.reminder_at = None;
+        }
+        if partner_count != previous_count || (is_reminder_due && has_api) {
             self.announce_from(now + ANNOUNCEMENT_INTERVAL);
         }
     }
@@ -180,7 +198,8 @@ impl Neighbours {
         self.announcements_left = ANNOUNCEMENT_COUNT;
     }
 
-    pub(super) fn take_announcement(&mut self, now: Instant) -> bool {
+    /// Whether an announcement is due. If so, it is recorded as sent. A probe follows the last one of a series.
+    pub(super) fn take_due_announcement(&mut self, now: Instant) -> bool {
         if self.announcements_left == 0 || now < self.next_announcement {
             return false;
         }
@@ -198,7 +217,7 @@ impl Neighbours {
     }
 
     /// Whether a probe is due, by `probe_at` or because `interval` has passed. If so, it is recorded as sent.
-    pub(super) fn take_probe(&mut self, now: Instant, interval: Option<Duration>) -> bool {
+    pub(super) fn take_due_probe(&mut self, now: Instant, interval: Option<Duration>) -> bool {
         let repeat_at = interval.map(|interval| self.probed_at + interval);
         let is_due = [self.next_probe, repeat_at].into_iter().flatten().any(|at| now >= at);
         if is_due {

@@ -56,6 +56,7 @@ impl Peers {
         self.all.retain(|peer| peer.advert.from.node != node);
     }
 
+    /// Drops the silent peers, and notes the time if no partner is left.
     pub(super) fn expire(&mut self, now: Instant) {
         self.all.retain(|peer| now < peer.heard_at + DOWN_INTERVAL);
         if self.partners().next().is_none() {
@@ -134,7 +135,8 @@ impl Peers {
     /// Whether any judge can connect to the address on this machine. `None` if no judge has reported a result.
     pub(super) fn is_reached(&self) -> Option<bool> {
         let verdicts = self.partners().filter_map(|peer| peer.verdict);
-        verdicts.filter(|verdict| verdict.holder == self.own_ip).map(|verdict| verdict.is_reached).max()
+        let about_this_machine = verdicts.filter(|verdict| verdict.holder == self.own_ip);
+        about_this_machine.map(|verdict| verdict.is_reached).reduce(|any, is_reached| any || is_reached)
     }
 
     fn adverts(&self) -> impl Iterator<Item = &Advert> {

@@ -62,11 +62,13 @@ impl Ranking {
     /// Records whether the others reach the address on this machine. If not, the machine is demoted, with backoff.
     pub(super) fn record_reachability(&mut self, now: Instant, is_reached: Option<bool>) {
         let Some(is_reached) = is_reached else { return };
+        let is_demoted = now < self.demoted_until;
         if is_reached {
             self.demotion = Duration::ZERO;
-        } else if now >= self.demoted_until {
+        } else if !is_demoted {
             self.demotion = (2 * self.demotion).clamp(FIRST_DEMOTION, MAX_DEMOTION);
         }
+        // A success ends the demotion now. A failure during a demotion restarts it, with the same length.
         self.demoted_until = now + self.demotion;
     }
 
@@ -88,6 +90,7 @@ impl Ranking {
     fn rank(&self, now: Instant, fitness: Fitness) -> Rank {
         let Fitness { is_working_balancer, is_web_open, is_staying, runs_k3s, has_api } = fitness;
         let is_reachable = now >= self.demoted_until;
+        // From the highest bit to the lowest.
         let facts =
             [is_reachable, is_working_balancer, is_web_open == Some(true), is_staying, runs_k3s, has_api];
 

@@ -1,6 +1,6 @@
 //! A simulated network for testing the election of the floating address: machines and one client on
 //! a managed switch, in virtual time. Kernels, the client and the switch all cache MAC addresses. A machine's
-//! index is the last byte of its MAC address, so `mac[5]` finds the machine.
+//! index is the last byte of its MAC address and of its IP address.
 
 use std::collections::VecDeque;
 
@@ -92,6 +92,10 @@ pub fn identity(index: usize) -> Identity {
     Identity { node: [10, 0, 0, index as u8].into(), mac: [2, 0, 0, 0, 0, index as u8], is_delegated: false }
 }
 
+fn index_of(mac: MacAddress) -> usize {
+    usize::from(mac[5])
+}
+
 impl Switch {
     /// Starts `count` machines, and runs until the first one holds the address.
     pub fn new(arp: Arp, count: usize) -> Self {
@@ -115,7 +119,7 @@ impl Switch {
     }
 
     pub fn start(&mut self, own: Identity) {
-        let machine = &mut self.machines[usize::from(own.mac[5])];
+        let machine = &mut self.machines[index_of(own.mac)];
         machine.election = Some(Election::new(self.now, own, machine.is_held));
         machine.inbox.clear();
     }
@@ -153,18 +157,31 @@ impl Switch {
         std::mem::take(&mut self.measurements)
     }
 
+    fn conditions_of(&self, index: usize) -> Conditions {
+        let machine = &self.machines[index];
+        let is_silent =
+            |other: &Machine| other.election.is_none() || matches!(other.port, Port::Split | Port::OnlyArp);
+        let is_member = |mac: MacAddress| mac != ROUTER && !self.machines[index_of(mac)].is_stranger;
+        let holder_mac = machine.election.as_ref().and_then(|election| election.holder()?.mac());
+
+        Conditions {
+            fitness: Some(machine.fitness),
+            lacks_carrier: machine.port == Port::NoCarrier,
+            has_peers: true,
+            has_silent_server: self.machines.iter().any(is_silent),
+            holder_may_be_member: holder_mac.is_some_and(is_member),
+        }
+    }
+
     fn run_round(&mut self, index: usize) {
         let now = self.now;
-        let is_hidden = |machine: &Machine| matches!(machine.port, Port::Split | Port::OnlyArp);
-        let has_silent_server =
-            self.machines.iter().any(|machine| machine.election.is_none() || is_hidden(machine));
-        let holder = self.machines[index].election.as_ref().and_then(|election| election.holder()?.mac());
-        let holder_may_be_member =
-            holder.is_some_and(|mac| mac != ROUTER && !self.machines[usize::from(mac[5])].is_stranger);
+        let conditions = self.conditions_of(index);
         let machine = &mut self.machines[index];
         if machine.hangs {
             // The kernel removes the address when a hung Muster stops renewing its lifetime.
-            machine.is_held &= now < machine.last_round + ADDRESS_LIFETIME - SECOND;
+            if now >= machine.last_round + ADDRESS_LIFETIME - SECOND {
+                machine.is_held = false;
+            }
             return;
         }
         let Some(election) = &mut machine.election else { return };
@@ -172,14 +189,6 @@ impl Switch {
         if let Some((_, answer)) = machine.pending_answer.take_if(|(arrives_at, _)| now >= *arrives_at) {
             machine.inbox.push(Heard::Checked(answer));
         }
-        let lacks_carrier = machine.port == Port::NoCarrier;
-        let conditions = Conditions {
-            fitness: Some(machine.fitness),
-            lacks_carrier,
-            has_peers: true,
-            has_silent_server,
-            holder_may_be_member,
-        };
         let has_changed = std::mem::replace(&mut machine.conditions, conditions) != conditions;
         if !has_changed && machine.inbox.is_empty() && now < election.next_round() {
             return;
@@ -195,7 +204,7 @@ impl Switch {
             self.advertise(index, &advert);
         }
         if let Some(mac) = output.announced_mac {
-            self.announce(index, usize::from(mac[5]));
+            self.announce(index, index_of(mac));
         }
         if output.sends_probe {
             self.probe(index);
@@ -250,7 +259,10 @@ impl Switch {
         for to in 0..self.machines.len() {
             if self.arp != Arp::Suppresses && to != holder && self.passes_arp(from, to) {
                 self.machines[to].inbox.push(Heard::InUse(identity(holder).mac));
-                self.machines[to].arp_cache.iter_mut().for_each(|cached| *cached = holder);
+                // A kernel updates an existing entry, but creates none.
+                if let Some(cached) = &mut self.machines[to].arp_cache {
+                    *cached = holder;
+                }
             }
         }
     }
@@ -260,7 +272,9 @@ impl Switch {
         self.measurements.broadcasts += 1;
         if self.can_send(from) && self.can_receive(from) {
             self.machines[from].inbox.push(Heard::Router(ROUTER));
-            self.machines[from].inbox.extend((self.arp == Arp::Proxies).then_some(Heard::InUse(ROUTER)));
+            if self.arp == Arp::Proxies {
+                self.machines[from].inbox.push(Heard::InUse(ROUTER));
+            }
         }
         self.request_arp(from);
     }
@@ -269,16 +283,22 @@ impl Switch {
     fn request_arp(&mut self, from: usize) -> Option<usize> {
         self.count_arp_frames(from, 1);
         let mut responders = Vec::new();
-        if self.arp != Arp::Suppresses {
-            responders = self.holders();
-            responders.retain(|holder| self.passes_arp(from, *holder));
-            responders.iter().for_each(|holder| self.count_arp_frames(*holder, 1));
-            responders.retain(|holder| {
-                self.passes_arp(*holder, from) && self.machines[*holder].port != Port::Filters
-            });
-        } else if self.can_send(from) && self.can_receive(from) {
+        if self.arp == Arp::Suppresses {
             // The switch replies from its own cache, which holds the last announcement, as the client's does.
-            responders.extend(self.client_target.filter(|holder| *holder != from));
+            if self.can_send(from) && self.can_receive(from) {
+                responders.extend(self.client_target.filter(|holder| *holder != from));
+            }
+        } else {
+            for holder in self.holders() {
+                if !self.passes_arp(from, holder) {
+                    continue;
+                }
+                // The holder sends a reply, which may be lost on its way back.
+                self.count_arp_frames(holder, 1);
+                if self.passes_arp(holder, from) && self.machines[holder].port != Port::Filters {
+                    responders.push(holder);
+                }
+            }
         }
 
         self.machines[from].inbox.extend(responders.iter().map(|holder| Heard::InUse(identity(*holder).mac)));

@@ -14,58 +14,72 @@ use super::{
 };
 
 impl Election {
-    /// The next state. The first matching arm decides.
-    pub(super) fn next_state(&mut self, is_held_now: bool) -> State {
-        let now = self.now;
+    /// Returns the next state. The transition may also schedule a probe and a check, or forget a silent successor.
+    ///
+    /// The usual path is Initialize (listen), Backup, Waiting (for better candidates), Probing (is the address really
+    /// free?), Active (hold it). Isolated means that this machine's own link seems dead.
+    pub(super) fn advance_state(&mut self, is_held_now: bool) -> State {
         let was_held = self.is_held;
-        let partners = self.peers.partners().count();
-
-        // The usual path is Initialize (listen), Backup, Waiting (for better candidates), Probing (is the address
-        // really free?), Active (hold it). Isolated means that this machine's own link seems dead.
         match self.state {
             State::Active if is_held_now => self.keep_or_release(),
             // Keepalived has not added the address yet.
             State::Active if !was_held && self.is_candidate() && self.holder().is_none() => State::Active,
             State::HandingOver { to } => self.await_successor(to),
+            _ => self.advance_as_non_holder(),
+        }
+    }
 
-            _ if self.is_unplugged() => State::Isolated,
-            _ if self.is_candidate() && (self.peers.is_successor() || self.preempts()) => State::Active,
+    fn advance_as_non_holder(&mut self) -> State {
+        if self.is_unplugged() {
+            return State::Isolated;
+        }
+        if self.is_candidate() && (self.peers.is_successor() || self.preempts()) {
+            return State::Active;
+        }
+
+        let now = self.now;
+        match self.state {
             // The link works again, so start over by listening.
             State::Isolated if self.received_at == Some(now) || self.holder().is_some() => {
                 State::Initialize { until: now + DOWN_INTERVAL }
             }
             State::Isolated => State::Isolated,
             State::Initialize { until } if now < until => self.state,
-            // This machine has left the address to a rival. It stops deferring early if partners return: after a
-            // partition, the rival may be a dead holder for which a switch still answers ARP from its cache.
-            State::Deferring { since, partners: previous_partners }
-                if now < since + self.deferral()
-                    && partners <= previous_partners
-                    && self.has_silent_rival() =>
-            {
-                State::Deferring { since, partners }
+            State::Deferring { since, fewest_partners } if self.keeps_deferring(since, fewest_partners) => {
+                State::Deferring { since, fewest_partners: self.peers.partners().count() }
             }
-
-            _ if !self.is_candidate() || !self.is_vacant() => State::Backup,
-            // The wait (`skew`) never grows, because a candidate that has just appeared listens before it competes.
-            State::Waiting { since, skew } => self.await_turn(since, skew.min(self.skew())),
-            State::Probing { since } => self.finish_probe(since),
-            State::Initialize { .. } | State::Backup | State::Active | State::Deferring { .. } => {
-                self.await_turn(now, self.skew())
-            }
+            _ => self.compete(),
         }
     }
 
+    /// Moves towards taking the address, if it is free and this machine wants it.
+    fn compete(&mut self) -> State {
+        if !self.is_candidate() || !self.is_vacant() {
+            return State::Backup;
+        }
+        match self.state {
+            // The wait (`skew`) never grows, because a candidate that has just appeared listens before it competes.
+            State::Waiting { since, skew } => self.wait_or_start_probe(since, skew.min(self.skew())),
+            State::Probing { since } => self.finish_probe(since),
+            _ => self.wait_or_start_probe(self.now, self.skew()),
+        }
+    }
+
+    /// A missing carrier keeps this machine from the address, unless no other machine could hold it.
     pub(super) fn is_unplugged(&self) -> bool {
         self.conditions.lacks_carrier && self.conditions.has_peers
     }
 
     /// How long to wait before taking a free address: one `SKEW_TIME` for each candidate that comes first.
     pub(super) fn skew(&self) -> Duration {
-        // A machine that has just joined listens first, so the others do not wait for it.
-        let priority = |advert: &Advert| (!advert.was_alone, advert.order_as_candidate());
+        // A machine that has just joined listens first, so it comes after all that were in contact with others.
+        let priority = |advert: &Advert| {
+            let was_in_contact = !advert.was_alone;
+            (was_in_contact, advert.order_as_candidate())
+        };
         let own_priority = priority(&self.advert());
-        SKEW_TIME * self.peers.candidates().filter(|peer| priority(peer) > own_priority).count() as u32
+        let candidates_ahead = self.peers.candidates().filter(|peer| priority(peer) > own_priority).count();
+        SKEW_TIME * candidates_ahead as u32
     }
 
     fn is_candidate(&self) -> bool {
@@ -76,8 +90,12 @@ impl Election {
         self.monitor.holder(self.now).is_none() && !self.peers.any_sees_holder()
     }
 
-    fn deferral(&self) -> Duration {
-        if self.conditions.holder_may_be_member { MEMBER_DEFERRAL } else { STRANGER_DEFERRAL }
+    /// Whether this machine still leaves the address to a rival. It stops early if partners return: after a
+    /// partition, the rival may be a dead holder for which a switch still answers ARP from its cache.
+    fn keeps_deferring(&self, since: Instant, fewest_partners: usize) -> bool {
+        let deferral = if self.conditions.holder_may_be_member { MEMBER_DEFERRAL } else { STRANGER_DEFERRAL };
+        let have_partners_returned = self.peers.partners().count() > fewest_partners;
+        self.now < since + deferral && !have_partners_returned && self.has_silent_rival()
     }
 
     /// Whether a rival answers ARP, but does not answer connections.
@@ -93,7 +111,7 @@ impl Election {
         self.own.is_delegated && self.peers.holder().is_some_and(|holder| holder.advert.rank < own_rank)
     }
 
-    fn await_turn(&mut self, since: Instant, skew: Duration) -> State {
+    fn wait_or_start_probe(&mut self, since: Instant, skew: Duration) -> State {
         if self.now < since + skew {
             return State::Waiting { since, skew };
         }
@@ -103,6 +121,7 @@ impl Election {
     }
 
     fn finish_probe(&self, since: Instant) -> State {
+        // No check is sent while the address is on this machine's own interface, so none is awaited then.
         let has_checked = self.is_held || self.monitor.has_checked_since(since);
         if self.now < since + CHECK_TIMEOUT || !has_checked {
             return self.state;
@@ -127,17 +146,19 @@ impl Election {
             return State::Backup;
         }
         if self.neighbours.must_yield_to_rival(self.own.mac, own_advert.was_alone) {
-            let partners = self.peers.partners().count();
-            return State::Deferring { since: self.now, partners };
+            return State::Deferring { since: self.now, fewest_partners: self.peers.partners().count() };
         }
 
         // A delegated peer preempts a holder that is not delegated, and so needs no handover.
         let needs_handover = |peer: &&Advert| self.own.is_delegated || !peer.from.is_delegated;
-        match self.peers.candidates().filter(needs_handover).max_by_key(|peer| peer.order_as_candidate()) {
-            Some(best) if best.rank > own_advert.rank => State::HandingOver { to: best.from.node },
-            _ if self.is_candidate() => State::Active,
-            _ => State::Backup,
+        let best =
+            self.peers.candidates().filter(needs_handover).max_by_key(|peer| peer.order_as_candidate());
+        if let Some(best) = best
+            && best.rank > own_advert.rank
+        {
+            return State::HandingOver { to: best.from.node };
         }
+        if self.is_candidate() { State::Active } else { State::Backup }
     }
 
     /// Waits for `to` to take the released address. If it does not, this machine forgets that peer, and may take

@@ -41,10 +41,10 @@ fn checked_by(names: &[&str]) -> Revisions {
 
 fn result_after(seconds: u64, mut seen: Observed, copy: &Revisions) -> Option<Result<(), Failure>> {
     let mut rollout = Rollout::default();
-    rollout.find_result(seen.view(), &at(Progress::Applied), copy);
+    rollout.observe(seen.view(), &at(Progress::Applied), copy);
 
     seen.now += Duration::from_secs(seconds);
-    rollout.find_result(seen.view(), &at(Progress::Applied), copy)
+    rollout.observe(seen.view(), &at(Progress::Applied), copy)
 }
 
 #[test]
@@ -86,9 +86,9 @@ fn only_a_server_that_stays_sick_restarts_without_a_turn_and_voters_go_in_order(
         heal_of(&mut seen).restart.health.unhealthy = unhealthy;
 
         let mut urgent_restart = UrgentRestart::default();
-        urgent_restart.is_due(seen.view());
+        urgent_restart.observe(seen.view());
         seen.now += Duration::from_secs(seconds);
-        urgent_restart.is_due(seen.view())
+        urgent_restart.observe(seen.view())
     };
     let mut seen = member([at(Progress::Waiting), at(Progress::Waiting)]);
     assert!(!is_due_after(60, seen.clone(), false));

@@ -15,14 +15,22 @@ use crate::{LiveFacts, OpenPorts};
 
 /// Traffic that a chain must accept.
 enum Allow {
-    /// To these ports, from a network or, with `None`, from everybody.
-    Ports(Protocol, Vec<u16>, Option<IpNet>),
+    /// Traffic to these ports. Without a `source`, it may come from everybody.
+    Ports {
+        protocol: Protocol,
+        ports: Vec<u16>,
+        source: Option<IpNet>,
+    },
     From(IpNet),
     To(IpNet),
 }
 
-/// A network of other machines, and the interface at which its packets arrive.
-type Sender<'a> = (IpNet, Option<&'a str>);
+/// Other machines that must be able to reach a port.
+struct Sender<'a> {
+    network: IpNet,
+    /// The interface at which their packets arrive, if it is known.
+    interface: Option<&'a str>,
+}
 
 /// Reports the missing rules, or else the node-only ports that are open to everybody. `None` if there are neither.
 /// `rules.place` names the file that holds the rules, or else the firewall.
@@ -34,61 +42,73 @@ pub(super) fn judge(
 ) -> Option<RowResult> {
     let closed: Vec<&ClosedChain> =
         rules.closed_chains.iter().filter(|chain| wanted.ipv6 || !chain.ipv6).collect();
-    let first_chain = closed.first()?;
-    let place = &rules.place;
-    let (mut blocking_chains, mut rule_lines) = (Vec::new(), Vec::new());
-    for chain in &closed {
-        let missing = needed.map(|needed| list_missing(chain, needed, live, wanted));
-        // While the needed ports are unknown, every closed chain is reported.
-        let admits_cluster = missing.as_ref().is_some_and(Vec::is_empty);
-        if !admits_cluster {
-            blocking_chains.push(format!("{} with {}", chain.name, chain.final_verdict));
+    if closed.is_empty() {
+        return None;
+    }
+    // While the needed ports are unknown, any closed chain may block the cluster.
+    let Some(needed) = needed else {
+        let remedy = "allow the ports of docs/host.md and the networks of pods and services";
+        return Some(RowResult::missing(describe_problem(rules, &closed, wanted), remedy));
+    };
+
+    let mut blocking = Vec::new();
+    let mut rule_lines = Vec::new();
+    for &chain in &closed {
+        let missing = list_missing(chain, needed, live, wanted);
+        if !missing.is_empty() {
+            blocking.push(chain);
         }
-        for line in missing.iter().flatten().flat_map(|allow| render_rule(rules.firewall, chain, allow)) {
+        for line in missing.iter().flat_map(|allow| render_rule(rules.firewall, chain, allow)) {
             if !rule_lines.contains(&line) {
                 rule_lines.push(line);
             }
         }
     }
-    if blocking_chains.is_empty() {
-        return report_exposed(place, &closed, needed?);
+    if blocking.is_empty() {
+        return report_exposed(&rules.place, &closed, needed);
     }
-    blocking_chains.dedup();
+    let problem = describe_problem(rules, &blocking, wanted);
+    Some(RowResult::missing(problem, describe_remedy(rules, &rule_lines, wanted)))
+}
 
-    let detail = match rules.firewall {
-        Firewall::Ufw | Firewall::Firewalld => format!("{place} starts at boot"),
-        _ if wanted.open_firewall => {
-            format!(
-                "{place} ends {} (host.firewall = \"open\" opens only ufw and firewalld)",
-                blocking_chains.join(" and ")
-            )
-        }
-        _ => format!("{place} ends {}", blocking_chains.join(" and ")),
-    };
-    if rule_lines.is_empty() {
-        return Some(RowResult::missing(
-            detail,
-            "allow the ports of docs/host.md and the networks of pods and services",
-        ));
+fn describe_problem(rules: &SavedRules, blocking: &[&ClosedChain], wanted: &HostRequirements) -> String {
+    let place = &rules.place;
+    if matches!(rules.firewall, Firewall::Ufw | Firewall::Firewalld) {
+        return format!("{place} starts at boot");
     }
-    rule_lines.extend((rules.firewall == Firewall::Firewalld).then(|| "firewall-cmd --reload".to_owned()));
-    // Do not advise reloading the whole file while k3s runs: that flushes k3s's rules until its next start.
-    let how = match rules.firewall {
-        Firewall::Ufw | Firewall::Firewalld => {
-            "set host.firewall = \"open\", or run these commands".to_owned()
+    let mut endings: Vec<String> =
+        blocking.iter().map(|chain| format!("{} with {}", chain.name, chain.final_verdict)).collect();
+    // An `inet` chain of nftables is listed twice, for IPv4 and for IPv6.
+    endings.dedup();
+    let problem = format!("{place} ends {}", endings.join(" and "));
+    if wanted.open_firewall {
+        return format!("{problem} (host.firewall = \"open\" opens only ufw and firewalld)");
+    }
+    problem
+}
+
+fn describe_remedy(rules: &SavedRules, rule_lines: &[String], wanted: &HostRequirements) -> String {
+    let lines = rule_lines.join("; ");
+    match rules.firewall {
+        Firewall::Ufw => format!("set host.firewall = \"open\", or run these commands: {lines}"),
+        Firewall::Firewalld => {
+            format!("set host.firewall = \"open\", or run these commands: {lines}; firewall-cmd --reload")
         }
-        Firewall::Nftables => "append these lines to that file, and run each as nft 'LINE'".to_owned(),
+        Firewall::Nftables => format!("append these lines to that file, and run each as nft 'LINE': {lines}"),
+        // Do not advise reloading the whole file while k3s runs: that flushes k3s's rules until its next start.
         Firewall::Iptables if wanted.k3s_runs => {
-            "add these lines to that file, above its other rules, then reboot".to_owned()
+            format!("add these lines to that file, above its other rules, then reboot: {lines}")
         }
         Firewall::Iptables => {
-            let program = if first_chain.ipv6 { "ip6tables" } else { "iptables" };
+            // iptables saves each address family in a file of its own, so all chains here are of the same family.
+            let is_ipv6_file = rules.closed_chains.iter().any(|chain| chain.ipv6);
+            let program = if is_ipv6_file { "ip6tables-restore" } else { "iptables-restore" };
+            let file = &rules.place;
             format!(
-                "add these lines to that file, above its other rules, then run {program}-restore < {place}"
+                "add these lines to that file, above its other rules, then run {program} < {file}: {lines}"
             )
         }
-    };
-    Some(RowResult::missing(detail, format!("{how}: {}", rule_lines.join("; "))))
+    }
 }
 
 /// Reports the ports that only nodes may reach, and that a rule opens to everybody.
@@ -102,47 +122,63 @@ fn report_exposed(place: &str, closed: &[&ClosedChain], needed: &OpenPorts) -> O
             exposed.push(format!("{} {port}", protocol.word().to_uppercase()));
         }
     }
-    let detail = format!("{place} accepts {} from every address", exposed.join(" and "));
-    let next = "give those ports a rule of their own, with the nodes' addresses as its source";
-    (!exposed.is_empty()).then(|| RowResult::missing(detail, next))
+    if exposed.is_empty() {
+        return None;
+    }
+    Some(RowResult::missing(
+        format!("{place} accepts {} from every address", exposed.join(" and ")),
+        "give those ports a rule of their own, with the nodes' addresses as its source",
+    ))
 }
 
+/// The cluster's traffic that this chain does not accept.
 fn list_missing(
     chain: &ClosedChain,
     needed: &OpenPorts,
     live: Option<&LiveFacts>,
     wanted: &HostRequirements,
 ) -> Vec<Allow> {
-    let parse_for_chain_family = |texts: &BTreeSet<String>| -> Vec<IpNet> {
-        let networks = texts.iter().filter_map(|text| parse_network(text));
-        networks.filter(|network| network.addr().is_ipv6() == chain.ipv6).collect()
-    };
     let mut missing = Vec::new();
     if chain.name == "INPUT" {
-        let nodes = parse_for_chain_family(&needed.nodes);
-        let mut senders: Vec<Sender<'_>> =
-            nodes.iter().flat_map(|network| list_senders(*network, live, wanted)).collect();
-        // If no node is known, test whether the ports are open to everybody.
-        if senders.is_empty() {
-            senders
-                .extend(parse_network(if chain.ipv6 { "::/0" } else { "0.0.0.0/0" }).map(|any| (any, None)));
-        }
-        missing.extend(list_missing_port_rules(chain, &needed.ports, &senders, None));
-        for network in nodes {
-            missing.extend(list_missing_port_rules(
-                chain,
-                &needed.node_only_ports,
-                &list_senders(network, live, wanted),
-                Some(network),
-            ));
-        }
+        missing.extend(list_missing_ports(chain, needed, live, wanted));
     }
-    for network in parse_for_chain_family(&needed.cluster_networks) {
-        missing.extend((!chain.accepts_network(&network)).then_some(Allow::From(network)));
+    for network in networks_of_same_family(chain, &needed.cluster_networks) {
+        if !chain.accepts_network(&network) {
+            missing.push(Allow::From(network));
+        }
         // Traffic from outside to a Service is already addressed to a pod when it reaches this chain.
         if chain.name == "FORWARD" && !chain.accepts_destination(&network) {
             missing.push(Allow::To(network));
         }
+    }
+    missing
+}
+
+fn networks_of_same_family(chain: &ClosedChain, texts: &BTreeSet<String>) -> Vec<IpNet> {
+    let networks = texts.iter().filter_map(|text| parse_network(text));
+    networks.filter(|network| network.addr().is_ipv6() == chain.ipv6).collect()
+}
+
+/// The rules for the ports that some node cannot reach. Those for the node-only ports admit only the nodes.
+fn list_missing_ports(
+    chain: &ClosedChain,
+    needed: &OpenPorts,
+    live: Option<&LiveFacts>,
+    wanted: &HostRequirements,
+) -> Vec<Allow> {
+    let node_networks = networks_of_same_family(chain, &needed.nodes);
+    let mut all_senders: Vec<Sender<'_>> =
+        node_networks.iter().flat_map(|network| list_senders(*network, live, wanted)).collect();
+    // If no node is known, test whether the ports are open to everybody.
+    if all_senders.is_empty() {
+        let everybody = parse_network(if chain.ipv6 { "::/0" } else { "0.0.0.0/0" });
+        all_senders.extend(everybody.map(|network| Sender { network, interface: None }));
+    }
+
+    let mut missing = allow_blocked_ports(chain, &needed.ports, &all_senders, /* source: */ None);
+    for network in node_networks {
+        let senders = list_senders(network, live, wanted);
+        missing.extend(allow_blocked_ports(chain, &needed.node_only_ports, &senders, Some(network)));
     }
     missing
 }
@@ -154,15 +190,28 @@ fn list_senders<'a>(
     live: Option<&'a LiveFacts>,
     wanted: &'a HostRequirements,
 ) -> Vec<Sender<'a>> {
-    let address = live.and_then(|live| live.addresses.yes()?.iter().find(|local| nodes.contains(&local.ip)));
-    let interface = address.map(|local| local.interface.as_str()).or_else(|| interface_name(live?, wanted));
+    let interface = live.and_then(|live| find_incoming_interface(nodes, live, wanted));
     let peers = wanted.peers.yes().into_iter().flatten().filter(|peer| nodes.contains(*peer));
-    let peers: Vec<Sender<'a>> = peers.map(|peer| (IpNet::from(*peer), interface)).collect();
-    if peers.is_empty() { vec![(nodes, interface)] } else { peers }
+    let senders: Vec<Sender<'a>> =
+        peers.map(|peer| Sender { network: IpNet::from(*peer), interface }).collect();
+    if senders.is_empty() { vec![Sender { network: nodes, interface }] } else { senders }
+}
+
+/// The interface that has an address in this network, or else the interface of the node's address.
+fn find_incoming_interface<'a>(
+    network: IpNet,
+    live: &'a LiveFacts,
+    wanted: &'a HostRequirements,
+) -> Option<&'a str> {
+    let mut addresses = live.addresses.yes().into_iter().flatten();
+    match addresses.find(|local| network.contains(&local.ip)) {
+        Some(local) => Some(local.interface.as_str()),
+        None => interface_name(live, wanted),
+    }
 }
 
 /// One rule for each protocol with a port that some sender cannot reach. The rule admits `source`, or everybody.
-fn list_missing_port_rules(
+fn allow_blocked_ports(
     chain: &ClosedChain,
     ranges: &BTreeSet<(Protocol, u16, u16)>,
     senders: &[Sender<'_>],
@@ -173,60 +222,76 @@ fn list_missing_port_rules(
         let ports =
             ranges.iter().filter(|(kind, ..)| *kind == protocol).flat_map(|(_, first, last)| *first..=*last);
         let is_blocked = |port: &u16| {
-            senders.iter().any(|(from, interface)| !chain.accepts_port(protocol, *port, from, *interface))
+            senders
+                .iter()
+                .any(|sender| !chain.accepts_port(protocol, *port, &sender.network, sender.interface))
         };
         let blocked: Vec<u16> = ports.filter(is_blocked).collect();
-        missing.extend((!blocked.is_empty()).then_some(Allow::Ports(protocol, blocked, source)));
+        if !blocked.is_empty() {
+            missing.push(Allow::Ports { protocol, ports: blocked, source });
+        }
     }
     missing
 }
 
+/// The lines or commands that add this rule, in the firewall's own syntax.
 fn render_rule(firewall: Firewall, chain: &ClosedChain, allow: &Allow) -> Vec<String> {
-    let (source, destination, ports) = match allow {
-        Allow::Ports(protocol, ports, source) => (*source, None, Some((protocol.word(), ports))),
-        Allow::From(source) => (Some(*source), None, None),
-        Allow::To(destination) => (None, Some(*destination), None),
-    };
-    let list =
-        ports.map(|(protocol, ports)| (protocol, Vec::from_iter(ports.iter().map(u16::to_string)).join(",")));
-    let mut words = Vec::new();
     match firewall {
-        Firewall::Iptables => {
-            words.push(format!("-A {}", chain.name));
-            words.extend(source.map(|source| format!("-s {source}")));
-            words.extend(destination.map(|destination| format!("-d {destination}")));
-            words.extend(list.map(|(protocol, list)| format!("-p {protocol} -m multiport --dports {list}")));
-            words.push("-j ACCEPT".to_owned());
-        }
-        Firewall::Nftables => {
-            let family = if chain.ipv6 { "ip6" } else { "ip" };
-            words.push(format!("insert rule {}", chain.native_name));
-            words.extend(source.map(|source| format!("{family} saddr {source}")));
-            words.extend(destination.map(|destination| format!("{family} daddr {destination}")));
-            words.extend(list.map(|(protocol, list)| format!("{protocol} dport {{ {list} }}")));
-            words.push("accept".to_owned());
-        }
-        Firewall::Ufw => {
-            let [from, to] =
-                [source, destination].map(|side| side.map_or("any".to_owned(), |side| side.to_string()));
-            words.push(format!(
-                "ufw {} from {from} to {to}",
-                if chain.name == "INPUT" { "allow" } else { "route allow" }
-            ));
-            words.extend(list.map(|(protocol, list)| format!("port {list} proto {protocol}")));
-        }
-        Firewall::Firewalld => return render_for_firewalld(allow),
+        Firewall::Iptables => vec![render_for_iptables(chain, allow)],
+        Firewall::Nftables => vec![render_for_nftables(chain, allow)],
+        Firewall::Ufw => vec![render_for_ufw(chain, allow)],
+        Firewall::Firewalld => render_for_firewalld(allow),
     }
-    vec![words.join(" ")]
+}
+
+fn render_for_iptables(chain: &ClosedChain, allow: &Allow) -> String {
+    let conditions = match allow {
+        Allow::Ports { protocol, ports, source } => {
+            let from = source.map(|source| format!("-s {source} ")).unwrap_or_default();
+            format!("{from}-p {} -m multiport --dports {}", protocol.word(), join_ports(ports))
+        }
+        Allow::From(source) => format!("-s {source}"),
+        Allow::To(destination) => format!("-d {destination}"),
+    };
+    format!("-A {} {conditions} -j ACCEPT", chain.name)
+}
+
+fn render_for_nftables(chain: &ClosedChain, allow: &Allow) -> String {
+    let family = if chain.ipv6 { "ip6" } else { "ip" };
+    let conditions = match allow {
+        Allow::Ports { protocol, ports, source } => {
+            let from = source.map(|source| format!("{family} saddr {source} ")).unwrap_or_default();
+            format!("{from}{} dport {{ {} }}", protocol.word(), join_ports(ports))
+        }
+        Allow::From(source) => format!("{family} saddr {source}"),
+        Allow::To(destination) => format!("{family} daddr {destination}"),
+    };
+    format!("insert rule {} {conditions} accept", chain.native_name)
+}
+
+fn render_for_ufw(chain: &ClosedChain, allow: &Allow) -> String {
+    let command = if chain.name == "INPUT" { "ufw allow" } else { "ufw route allow" };
+    match allow {
+        Allow::Ports { protocol, ports, source } => {
+            let from = source.map_or("any".to_owned(), |source| source.to_string());
+            format!("{command} from {from} to any port {} proto {}", join_ports(ports), protocol.word())
+        }
+        Allow::From(source) => format!("{command} from {source} to any"),
+        Allow::To(destination) => format!("{command} from any to {destination}"),
+    }
+}
+
+fn join_ports(ports: &[u16]) -> String {
+    ports.iter().map(u16::to_string).collect::<Vec<_>>().join(",")
 }
 
 fn render_for_firewalld(allow: &Allow) -> Vec<String> {
     let mut options = Vec::new();
     match allow {
-        Allow::Ports(protocol, ports, None) => {
+        Allow::Ports { protocol, ports, source: None } => {
             options.extend(ports.iter().map(|port| format!("--add-port={port}/{}", protocol.word())));
         }
-        Allow::Ports(protocol, ports, Some(source)) => {
+        Allow::Ports { protocol, ports, source: Some(source) } => {
             let family = if source.addr().is_ipv6() { "ipv6" } else { "ipv4" };
             let rule = format!("rule family={family} source address={source}");
             for port in ports {
@@ -237,6 +302,7 @@ fn render_for_firewalld(allow: &Allow) -> Vec<String> {
             }
         }
         Allow::From(source) => options.push(format!("--zone=trusted --add-source={source}")),
+        // Only a FORWARD chain needs such a rule, and none is read for firewalld.
         Allow::To(_) => {}
     }
     options.iter().map(|option| format!("firewall-cmd --permanent {option}")).collect()

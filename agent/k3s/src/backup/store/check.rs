@@ -35,7 +35,7 @@ impl Store {
         let missing = || failed("the bucket does not have the object that it has just accepted");
         let whole = self.bucket.get_whole(key).await?.ok_or_else(missing)?;
         // Test a range request too, because backups are fetched in parts.
-        let part = self.bucket.get(key, 1, 4).await?.ok_or_else(missing)?;
+        let part = self.bucket.get(key, /* offset: */ 1, /* length: */ 4).await?.ok_or_else(missing)?;
 
         if whole.body != key.as_bytes() || part != key.as_bytes()[1..5] {
             return Err(failed("the bucket returns other bytes than it was given"));

@@ -61,8 +61,7 @@ async fn read_key_file(path: PathBuf) -> Result<AccessKey, StoreError> {
     }
 }
 
-/// Parses the first access key in a file, in the format of AWS's tools or with the names of the environment
-/// variables.
+/// Parses the first access key in a file, in the format of AWS's tools or with the names of the environment variables.
 fn parse_access_key(text: &str) -> Option<AccessKey> {
     let (mut id, mut secret, mut session) = (None, None, None);
     for line in text.lines().map(str::trim) {

@@ -15,7 +15,8 @@ use muster_sys::edge::protobuf::{Field, take_field};
 
 /// Longest record that is read; etcd's own bound on a request is far below it.
 const MAX_RECORD_BYTES: u64 = 256 << 20;
-// The kinds of record. `STATE` is Raft's hard state, which has the commit index.
+// The kinds of record. `STATE` is Raft's hard state. Their numeric protobuf fields, from number 1 on, are:
+// METADATA: member id; ENTRY: type, term, index; STATE: term, vote, commit index; SNAPSHOT: index, term.
 const METADATA: u64 = 1;
 const ENTRY: u64 = 2;
 const STATE: u64 = 3;
@@ -38,9 +39,8 @@ pub fn read_log_end(directory: &Path) -> Known<LogEnd> {
 pub fn last_entry(directory: &Path) -> std::io::Result<Option<LogEnd>> {
     // The newest file may have no entry yet, so search backwards.
     for name in list_files_or_fail(directory)?.iter().rev() {
-        if let Some(end) =
-            last_entry_of_file(BufReader::with_capacity(1 << 20, File::open(directory.join(name))?))?
-        {
+        let file = BufReader::with_capacity(1 << 20, File::open(directory.join(name))?);
+        if let Some(end) = last_entry_of_file(file)? {
             return Ok(Some(end));
         }
     }
@@ -51,9 +51,8 @@ pub fn last_entry(directory: &Path) -> std::io::Result<Option<LogEnd>> {
 pub fn read_member_id(directory: &Path) -> std::io::Result<Option<u64>> {
     let Some(last) = list_files_or_fail(directory)?.pop() else { return Ok(None) };
     let mut membership = Membership::default();
-    for_each_record(File::open(directory.join(last))?.take(4096), |kind, bytes| {
-        membership.apply(kind, bytes)
-    })?;
+    let beginning = File::open(directory.join(last))?.take(4096);
+    for_each_record(beginning, |kind, bytes| membership.apply(kind, bytes))?;
     Ok(Some(membership.member_id).filter(|id| *id != 0))
 }
 
@@ -62,13 +61,9 @@ pub fn find_last_gap_end(directory: &Path) -> std::io::Result<u64> {
     let mut gap_end = 0;
     let mut last_index = 0;
     for_each_record_in_log(directory, |kind, bytes| {
-        // The record's kind decides which of its protobuf fields is the index.
-        let Some(Fields { numbers: [_, snapshot_index, _, entry_index, _], .. }) = decode_fields(bytes)
-        else {
-            return;
-        };
-        match kind {
-            ENTRY => {
+        let Some(Fields { numbers, .. }) = decode_fields(bytes) else { return };
+        match (kind, numbers) {
+            (ENTRY, [_, _, _, entry_index, _]) => {
                 let previous_index = entry_index.saturating_sub(1);
                 if previous_index > last_index {
                     gap_end = previous_index;
@@ -76,7 +71,7 @@ pub fn find_last_gap_end(directory: &Path) -> std::io::Result<u64> {
                 last_index = entry_index;
             }
             // A snapshot beyond the last entry stands for entries that the log never had.
-            SNAPSHOT if snapshot_index > last_index => {
+            (SNAPSHOT, [_, snapshot_index, ..]) if snapshot_index > last_index => {
                 gap_end = snapshot_index;
                 last_index = snapshot_index;
             }
@@ -111,14 +106,11 @@ fn list_wal_files(directory: &Path) -> Known<Vec<String>> {
 fn last_entry_of_file(file: impl Read) -> std::io::Result<Option<LogEnd>> {
     let mut end = None;
     for_each_record(file, |kind, bytes| {
-        let Some(Fields { numbers: [_, snapshot_index, term, entry_index, ..], .. }) = decode_fields(bytes)
-        else {
-            return;
-        };
-        match kind {
-            ENTRY => end = Some(LogEnd { term, index: entry_index }),
+        let Some(Fields { numbers, .. }) = decode_fields(bytes) else { return };
+        match (kind, numbers) {
+            (ENTRY, [_, _, term, index, _]) => end = Some(LogEnd { term, index }),
             // A snapshot from the leader replaces everything before it.
-            SNAPSHOT => end = end.max(Some(LogEnd { term, index: snapshot_index })),
+            (SNAPSHOT, [_, index, term, ..]) => end = end.max(Some(LogEnd { term, index })),
             _ => {}
         }
     })?;
@@ -131,7 +123,7 @@ pub fn is_voter(directory: &Path) -> Known<bool> {
     try_yes!(list_wal_files(directory));
     let mut membership = Membership::default();
     let read = for_each_record_in_log(directory, |kind, bytes| membership.apply(kind, bytes));
-    Known::of_result(directory.display().to_string(), read.map(|()| membership.votes()))
+    Known::of_result(directory.display().to_string(), read.map(|()| membership.is_voter()))
 }
 
 /// The membership of the member that wrote a log.
@@ -169,7 +161,7 @@ impl Membership {
         }
     }
 
-    fn votes(&self) -> bool {
+    fn is_voter(&self) -> bool {
         self.changes.iter().rev().find(|(at, _)| *at <= self.commit_index).is_some_and(|(_, votes)| *votes)
     }
 }
@@ -310,7 +302,7 @@ mod tests {
         let votes = |bytes: &[u8]| {
             let mut membership = Membership::default();
             for_each_record(bytes, |kind, bytes| membership.apply(kind, bytes)).unwrap();
-            membership.votes()
+            membership.is_voter()
         };
         assert!(!votes(LEARNER) && votes(VOTER));
         // Only its last record shows that the promotion is committed.
@@ -318,9 +310,9 @@ mod tests {
         // The leader's snapshot counts: field 1 of its state has the voters.
         let mut membership = Membership { member_id: 7, ..Membership::default() };
         membership.apply(SNAPSHOT, &[8, 40, 16, 3, 26, 6, 8, 5, 8, 7, 16, 9]);
-        assert!(membership.votes());
+        assert!(membership.is_voter());
         membership.apply(SNAPSHOT, &[8, 41, 16, 3, 26, 4, 8, 5, 16, 7]);
-        assert!(!membership.votes(), "a learner is listed behind them");
+        assert!(!membership.is_voter(), "a learner is listed behind them");
     }
 
     #[test]

@@ -83,6 +83,7 @@ impl Lan {
         self.send(&neighbour::build_probe(self.interface.mac, self.address))
     }
 
+    /// Updates `gateway` from the routing table, and asks the LAN for its MAC address.
     fn ask_for_gateway(&mut self) -> io::Result<()> {
         self.gateway = self.find_gateway();
         if let Some((source, gateway)) = self.find_source().zip(self.gateway)
@@ -174,6 +175,7 @@ impl Lan {
         Ok(frames)
     }
 
+    /// Returns `None` for a frame that this machine has sent, or that is too short.
     fn parse(&self, bytes: &[u8]) -> Option<Frame> {
         let mac_of = |address| neighbour::parse_holder_mac(bytes, self.interface.mac, address);
         if let Some(mac) = mac_of(self.address) {

@@ -8,10 +8,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 pub type MacAddress = [u8; 6];
 
 const BROADCAST: MacAddress = [0xff; 6];
+/// The target MAC address of an ARP request.
+const UNKNOWN: MacAddress = [0; 6];
+// Ethernet types.
 const ARP: u16 = 0x0806;
 const IPV6: u16 = 0x86dd;
+// ARP's operations.
 pub const REQUEST: u16 = 1;
 const REPLY: u16 = 2;
+// ICMPv6's protocol number, and two of its message types.
 pub const ICMPV6: u8 = 58;
 pub const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
@@ -34,20 +39,18 @@ pub fn ether_type(address: IpAddr) -> u16 {
 /// address to this machine.
 pub fn build_probe(own_mac: MacAddress, address: IpAddr) -> Vec<u8> {
     match address {
-        IpAddr::V4(address) => build_arp(own_mac, REQUEST, Ipv4Addr::UNSPECIFIED, [0; 6], address),
-        IpAddr::V6(address) => {
-            build_ndp(own_mac, Ipv6Addr::UNSPECIFIED, solicited_group(address), SOLICITATION, 0, address, &[])
-        }
+        IpAddr::V4(address) => build_arp(own_mac, REQUEST, Ipv4Addr::UNSPECIFIED, UNKNOWN, address),
+        IpAddr::V6(address) => build_solicitation(own_mac, Ipv6Addr::UNSPECIFIED, address, &[]),
     }
 }
 
 /// Builds an ordinary request for a neighbour's MAC address. `None` if the addresses are of different families.
 pub fn build_lookup(own_mac: MacAddress, from: IpAddr, target: IpAddr) -> Option<Vec<u8>> {
     match (from, target) {
-        (IpAddr::V4(from), IpAddr::V4(target)) => Some(build_arp(own_mac, REQUEST, from, [0; 6], target)),
+        (IpAddr::V4(from), IpAddr::V4(target)) => Some(build_arp(own_mac, REQUEST, from, UNKNOWN, target)),
         (IpAddr::V6(from), IpAddr::V6(target)) => {
             let option = [&SOURCE_MAC_OPTION[..], &own_mac].concat();
-            Some(build_ndp(own_mac, from, solicited_group(target), SOLICITATION, 0, target, &option))
+            Some(build_solicitation(own_mac, from, target, &option))
         }
         _ => None,
     }
@@ -65,7 +68,7 @@ pub fn build_announcement(own_mac: MacAddress, address: IpAddr) -> Vec<Vec<u8>> 
     match address {
         IpAddr::V4(address) => {
             vec![
-                build_arp(own_mac, REQUEST, address, [0; 6], address),
+                build_arp(own_mac, REQUEST, address, UNKNOWN, address),
                 build_arp(own_mac, REPLY, address, own_mac, address),
             ]
         }
@@ -79,25 +82,34 @@ pub fn build_announcement(own_mac: MacAddress, address: IpAddr) -> Vec<Vec<u8>> 
 
 /// The hardware address of another machine, if this frame shows that it has the address.
 pub fn parse_holder_mac(frame: &[u8], own_mac: MacAddress, address: IpAddr) -> Option<MacAddress> {
-    let mac_at = |at: usize| frame.get(at..at + 6).and_then(|bytes| MacAddress::try_from(bytes).ok());
     if frame.get(12..14)? != ether_type(address).to_be_bytes() {
         return None;
     }
-    // An ARP frame has the sender's MAC address at 22..28, and its IP address at 28..32.
-    let found = match address {
-        IpAddr::V4(address) if frame.get(28..32)? == address.octets() => mac_at(22)?,
-        IpAddr::V6(address)
-            if *frame.get(NEXT_HEADER_OFFSET)? == ICMPV6
-                && *frame.get(ICMP_TYPE_OFFSET)? == ADVERTISEMENT
-                && frame.get(ICMP_TYPE_OFFSET + 8..ICMP_TYPE_OFFSET + 24)? == address.octets() =>
-        {
-            let has_mac_option =
-                frame.get(ICMP_TYPE_OFFSET + 24..ICMP_TYPE_OFFSET + 26) == Some(&TARGET_MAC_OPTION[..]);
-            mac_at(if has_mac_option { ICMP_TYPE_OFFSET + 26 } else { 6 })?
-        }
-        IpAddr::V4(_) | IpAddr::V6(_) => return None,
+    let holder = match address {
+        IpAddr::V4(address) => find_arp_sender(frame, address)?,
+        IpAddr::V6(address) => find_advertiser(frame, address)?,
     };
-    (found != own_mac).then_some(found)
+    MacAddress::try_from(holder).ok().filter(|holder| *holder != own_mac)
+}
+
+/// The MAC address of an ARP frame's sender, if the sender has this IP address.
+fn find_arp_sender(frame: &[u8], address: Ipv4Addr) -> Option<&[u8]> {
+    let sender_mac = frame.get(22..28)?;
+    let sender_ip = frame.get(28..32)?;
+    (sender_ip == address.octets()).then_some(sender_mac)
+}
+
+/// The MAC address in a neighbour advertisement for this IP address: that of its option, or else the frame's source.
+fn find_advertiser(frame: &[u8], address: Ipv6Addr) -> Option<&[u8]> {
+    let message = frame.get(ICMP_TYPE_OFFSET..)?;
+    let target = message.get(8..24)?;
+    if frame[NEXT_HEADER_OFFSET] != ICMPV6 || message[0] != ADVERTISEMENT || target != address.octets() {
+        return None;
+    }
+    match message[24..].strip_prefix(&TARGET_MAC_OPTION) {
+        Some(option_value) => option_value.get(..6),
+        None => frame.get(6..12),
+    }
 }
 
 /// Whether a frame is ARP, or a neighbour solicitation or advertisement with a source address (bytes 22..38). Only
@@ -128,6 +140,11 @@ fn build_arp(own_mac: MacAddress, kind: u16, from: Ipv4Addr, to: MacAddress, tar
     frame.extend(to);
     frame.extend(target.octets());
     frame
+}
+
+fn build_solicitation(own_mac: MacAddress, from: Ipv6Addr, target: Ipv6Addr, option: &[u8]) -> Vec<u8> {
+    let no_flags = 0;
+    build_ndp(own_mac, from, solicited_group(target), SOLICITATION, no_flags, target, option)
 }
 
 /// Builds an ICMPv6 neighbour discovery frame of this `kind` about `target`, for the multicast group `to`.

@@ -89,9 +89,11 @@ impl LineFile {
     /// another program has appended stay, and a missing line end is added.
     pub fn catch_up(&mut self) -> Result<(), FsError> {
         let meta = self.file.metadata().map_err(self.fail("look at"))?;
-        if meta.nlink() == 0 {
+        let is_removed = meta.nlink() == 0;
+        if is_removed {
             *self = Self::open(&self.path, self.mode)?;
         } else if self.has_partial_write || meta.len() == self.length {
+            // After a failed write, the extra bytes are this writer's own, and `append` removes them.
             return Ok(());
         } else {
             self.length = meta.len();
@@ -113,15 +115,20 @@ pub fn read_pair(older: &Path, newer: &Path) -> Result<[Option<Vec<u8>>; 2], FsE
     let fail = FsError::reading(newer);
     for _ in 0..3 {
         let mut file = fs::if_found(File::open(newer)).map_err(fail)?;
-        let mut bytes = Vec::new();
+        let mut newer_bytes = None;
+        let mut inode_read = None;
         if let Some(file) = &mut file {
+            let mut bytes = Vec::new();
             file.read_to_end(&mut bytes).map_err(fail)?;
+            newer_bytes = Some(bytes);
+            inode_read = Some(file.metadata().map_err(fail)?.ino());
         }
         let older_bytes = fs::read(older)?;
+
+        // After a rotation, the path leads to another file than the one that was read.
         let inode_at_path = std::fs::metadata(newer).ok().map(|meta| meta.ino());
-        let inode_read = file.as_ref().map(File::metadata).transpose().map_err(fail)?.map(|meta| meta.ino());
         if inode_at_path == inode_read {
-            return Ok([older_bytes, file.map(|_| bytes)]);
+            return Ok([older_bytes, newer_bytes]);
         }
     }
     Err(fail(std::io::Error::other("it was renamed again and again while it was read")))

@@ -190,15 +190,9 @@ pub fn known_entry(path: &Path) -> Known<std::fs::Metadata> {
 
 /// The target of a symbolic link; absent if the path is no link.
 pub fn known_link(path: &Path) -> Known<PathBuf> {
+    let no_link = [ErrorKind::NotFound, ErrorKind::NotADirectory, ErrorKind::InvalidInput];
     match std::fs::read_link(path) {
-        Err(error)
-            if matches!(
-                error.kind(),
-                ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidInput
-            ) =>
-        {
-            Known::Absent
-        }
+        Err(error) if no_link.contains(&error.kind()) => Known::Absent,
         result => Known::of_result(path.display().to_string(), result.map_err(add_advice)),
     }
 }
@@ -221,13 +215,11 @@ pub fn known_names(path: &Path) -> Known<Vec<String>> {
     let names = |entries: std::fs::ReadDir| {
         entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     };
-    let mut names: Vec<String> = match std::fs::read_dir(path) {
+    let listed: std::io::Result<Vec<String>> = match std::fs::read_dir(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Known::Absent,
-        entries => try_yes!(Known::of_result(
-            path.display().to_string(),
-            entries.and_then(names).map_err(add_advice)
-        )),
+        entries => entries.and_then(names).map_err(add_advice),
     };
+    let mut names = try_yes!(Known::of_result(path.display().to_string(), listed));
     names.sort();
     Known::Yes(names)
 }
@@ -324,19 +316,21 @@ pub fn remove_tree(path: &Path) -> Result<(), FsError> {
 /// ones keep their mode.
 pub fn create_directory(path: &Path, mode: u32) -> Result<(), FsError> {
     let fail = FsError::changing(path, "make the directory");
-    let missing = path.ancestors().take_while(|at| known_there(at).is_absent()).count();
-    if missing > 0 {
+    let missing: Vec<&Path> = path.ancestors().take_while(|at| known_there(at).is_absent()).collect();
+    if !missing.is_empty() {
         begin_change("create", path)?;
     }
     std::fs::DirBuilder::new().recursive(true).mode(mode).create(path).map_err(fail)?;
-    // Skip the empty path with which the ancestors of a relative path end.
-    for made in path.ancestors().take(missing).filter(|at| !at.as_os_str().is_empty()) {
-        // Set the mode again, because the umask may have narrowed it. A umask leaves 0700 as it is.
-        if cfg!(unix) && mode != 0o700 {
+
+    // The ancestors of a relative path end with an empty path, which cannot be opened.
+    let has_name = |at: &&Path| !at.as_os_str().is_empty();
+    // Set the mode again, because the umask may have narrowed it. A umask leaves 0700 as it is.
+    if cfg!(unix) && mode != 0o700 {
+        for made in missing.iter().copied().filter(has_name) {
             set_mode(made, mode)?;
         }
     }
-    let mut parents = path.ancestors().skip(1).take(missing).filter(|at| !at.as_os_str().is_empty());
+    let mut parents = missing.into_iter().filter_map(Path::parent).filter(has_name);
     parents.try_for_each(sync_directory).map_err(fail)
 }
 

@@ -31,11 +31,12 @@ impl Mount {
     fn parse(line: &[u8]) -> Option<Self> {
         let text = |field: &[u8]| String::from_utf8_lossy(field).into_owned();
         let mut fields = line.split(|byte| *byte == b' ');
-        let device = text(fields.nth(2)?);
-        let point = PathBuf::from(OsString::from_vec(unescaped(fields.nth(1)?)));
+        let leading: Vec<&[u8]> = fields.by_ref().take(5).collect();
+        let [_id, _parent_id, device, _root, point] = leading[..] else { return None };
+        let point = PathBuf::from(OsString::from_vec(unescaped(point)));
         let options = fields.next().map(text).unwrap_or_default();
         let kind = fields.skip_while(|field| *field != b"-").nth(1).map(text).unwrap_or_default();
-        Some(Self { device, point, kind, options })
+        Some(Self { device: text(device), point, kind, options })
     }
 
     /// The mount that holds `path`, which must have no symbolic links: the deepest mount, and among equals the last.

@@ -41,10 +41,8 @@ impl<T> StateFile<T> {
     pub fn read(&self, directory: &Path) -> Known<T> {
         let path = self.path(directory);
         super::known_bytes(&path).and_then(|bytes| {
-            Known::of_result(
-                path.display().to_string(),
-                (self.parse)(&Zeroizing::new(bytes)).ok_or("it is damaged"),
-            )
+            let parsed = (self.parse)(&Zeroizing::new(bytes));
+            Known::of_result(path.display().to_string(), parsed.ok_or("it is damaged"))
         })
     }
 
@@ -57,7 +55,8 @@ impl<T> StateFile<T> {
         // Fail on a damaged file, so that it is not overwritten.
         self.read(directory).into_result()?;
         let encoding_failed = || FsError::changing(&path, "encode")(std::io::ErrorKind::InvalidData.into());
-        super::write_atomic(&path, &(self.encode)(value).ok_or_else(encoding_failed)?, 0o600)
+        let bytes = (self.encode)(value).ok_or_else(encoding_failed)?;
+        super::write_atomic(&path, &bytes, 0o600)
     }
 
     /// Writes a value that makes the old one obsolete. A damaged file is kept as `NAME.damaged`.
@@ -96,11 +95,8 @@ impl<T> AnyStateFile for StateFile<T> {
 
     fn damage(&self, directory: &Path) -> Option<Why> {
         let unread = self.read(directory).into_result().err()?;
-        Some(Why::new(
-            Rule::StateFileUnreadable,
-            unread.to_string(),
-            format!("put a good copy back, or delete the file: {}", self.advice),
-        ))
+        let next = format!("put a good copy back, or delete the file: {}", self.advice);
+        Some(Why::new(Rule::StateFileUnreadable, unread.to_string(), next))
     }
 }
 

@@ -38,6 +38,7 @@ impl From<NotText> for Error {
 
 /// Decodes UTF-8, or UTF-16 with its byte order mark. The mark is dropped, and every line ends in `\n`.
 pub fn decode(bytes: &[u8]) -> std::result::Result<String, NotText> {
+    // This decoder switches to UTF-16 if it finds that byte order mark.
     let (decoded, _, has_errors) = encoding_rs::UTF_8.decode(bytes);
     let text = normalize_line_ends(&Zeroizing::new(decoded.into_owned()));
     if text.contains('\0') {
@@ -84,10 +85,8 @@ pub fn read_if(
         return Ok(None);
     };
     if has_more {
-        return Err(Error::new(
-            ErrorKind::FileTooLarge,
-            format!("it is longer than {max_bytes} bytes. Is this the right file?"),
-        ));
+        let message = format!("it is longer than {max_bytes} bytes. Is this the right file?");
+        return Err(Error::new(ErrorKind::FileTooLarge, message));
     }
     Ok(Some(decode(&bytes)?))
 }

@@ -19,6 +19,8 @@ use crate::edge::clock;
 
 const CHALLENGE_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_CHALLENGES: usize = 64;
+const CHALLENGE_BYTES: usize = 16;
+const MAX_ANSWER_BYTES: usize = 4_096;
 
 /// The unanswered challenges, each with the time when it was issued, oldest first.
 #[derive(Debug, Default)]
@@ -43,7 +45,7 @@ impl Challenges {
 
     /// The answer to a request without a valid proof: a new challenge.
     pub fn issue(&self) -> Response<Body> {
-        let Ok(random_bytes) = clock::random::<16>() else {
+        let Ok(random_bytes) = clock::random::<CHALLENGE_BYTES>() else {
             return response(StatusCode::SERVICE_UNAVAILABLE, "no random bytes\n");
         };
         let challenge = hex::encode(random_bytes);
@@ -57,10 +59,10 @@ impl Challenges {
 }
 
 pub async fn request_challenge(http: &Http, url: &str, timeout: Duration) -> anyhow::Result<String> {
-    let request = HttpRequest::anonymous(url, timeout, 4_096);
+    let request = HttpRequest::anonymous(url, timeout, MAX_ANSWER_BYTES);
     let answer = http.get(&request).await?;
     match (answer.status, String::from_utf8(answer.body)) {
-        (401, Ok(text)) if text.len() == 32 => Ok(text),
+        (401, Ok(hex_digits)) if hex_digits.len() == 2 * CHALLENGE_BYTES => Ok(hex_digits),
         (status, _) => anyhow::bail!("{url} answers {status}"),
     }
 }

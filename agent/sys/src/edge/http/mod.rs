@@ -101,14 +101,8 @@ pub struct HttpRequest<'a> {
 
 impl<'a> HttpRequest<'a> {
     /// A request without credentials that trusts [anyone](Trust::Anyone).
-    pub fn anonymous(url: &'a str, timeout: Duration, most_bytes: usize) -> Self {
-        Self {
-            url,
-            trust: &Trust::Anyone,
-            credentials: Credentials::Nothing,
-            timeout,
-            max_body_bytes: most_bytes,
-        }
+    pub fn anonymous(url: &'a str, timeout: Duration, max_body_bytes: usize) -> Self {
+        Self { url, trust: &Trust::Anyone, credentials: Credentials::Nothing, timeout, max_body_bytes }
     }
 }
 
@@ -285,6 +279,16 @@ impl Http {
         if let Some(client) = clients.get(&key) {
             return Ok(client.clone());
         }
+        let client = self.build_client(request).map_err(cannot_prepare)?;
+        if clients.len() >= MOST_CLIENTS {
+            clients.clear();
+        }
+        clients.insert(key, client.clone());
+        Ok(client)
+    }
+
+    /// Builds a client with the request's trust and client certificate.
+    fn build_client(&self, request: &HttpRequest<'_>) -> Result<Client, String> {
         let mut builder =
             plain_builder().no_proxy().redirect(redirect::Policy::none()).pool_max_idle_per_host(2);
         if let Some(user_agent) = self.user_agent {
@@ -294,23 +298,15 @@ impl Http {
             Trust::Anyone => builder.tls_danger_accept_invalid_certs(true),
             Trust::Named { authorities, name } => {
                 let tls = server_name::configure(authorities, name, request.credentials);
-                builder.tls_backend_preconfigured(tls.map_err(|error| cannot_prepare(error.to_string()))?)
+                builder.tls_backend_preconfigured(tls.map_err(|error| error.to_string())?)
             }
-            Trust::Only(pem) => {
-                builder.tls_certs_only(authorities(pem).map_err(|error| cannot_prepare(error.to_string()))?)
-            }
+            Trust::Only(pem) => builder.tls_certs_only(authorities(pem).map_err(|error| error.to_string())?),
         };
         if let Credentials::Certificate(ClientCertificate(pem)) = request.credentials {
-            let identity = Identity::from_pem(pem.expose().as_bytes())
-                .map_err(|error| cannot_prepare(first_cause(&error)))?;
-            builder = builder.identity(identity);
+            let identity = Identity::from_pem(pem.expose().as_bytes());
+            builder = builder.identity(identity.map_err(|error| first_cause(&error))?);
         }
-        let client = builder.build().map_err(|error| cannot_prepare(first_cause(&error)))?;
-        if clients.len() >= MOST_CLIENTS {
-            clients.clear();
-        }
-        clients.insert(key, client.clone());
-        Ok(client)
+        builder.build().map_err(|error| first_cause(&error))
     }
 }
 

@@ -45,7 +45,7 @@ impl Web {
         Self::build(None, authorities)
     }
 
-    /// A `proxy` replaces those of the environment.
+    /// Only tests give a `proxy`. It replaces those of the environment, and `authorities` then has no effect.
     fn build(proxy: Option<&str>, authorities: Option<&[u8]>) -> anyhow::Result<Self> {
         #[cfg(feature = "testing")]
         if crate::edge::seam::current().is_some() {
@@ -161,7 +161,7 @@ fn must_bypass_proxy(url: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::edge::http::testing::{Server, reply};
+    use crate::edge::http::testing::{Reply, Server, reply};
 
     fn call<'a>(url: &'a str, secrets: &'a [(&'a str, &'a Secret)]) -> WebRequest<'a> {
         WebRequest {
@@ -206,20 +206,20 @@ mod tests {
         }
     }
 
-    /// The variable with the URLs for `as_its_environment_says`, and the prefix of its results.
-    const TOLD: &str = "MUSTER_TEST_URLS";
+    /// The variable with the URLs for `as_its_environment_says`. Its name also marks that test's results.
+    const URLS_VARIABLE: &str = "MUSTER_TEST_URLS";
 
     /// Run by `the_proxies_of_the_environment_count_but_not_for_the_link` in a process with an environment of
     /// its own: this process's cannot be changed while others read it.
     #[tokio::test]
     #[ignore = "run by another test, in an environment of its own"]
     async fn as_its_environment_says() {
-        let urls = std::env::var_os(TOLD).expect("the other test names the URLs");
+        let urls = std::env::var_os(URLS_VARIABLE).expect("the other test names the URLs");
         let web = Web::new().unwrap();
         for url in urls.to_str().unwrap().split_whitespace() {
             match web.call(&call(url, &[])).await {
-                Ok(reply) => println!("{TOLD} {}", String::from_utf8_lossy(&reply.body)),
-                Err(_) => println!("{TOLD} none"),
+                Ok(reply) => println!("{URLS_VARIABLE} {}", String::from_utf8_lossy(&reply.body)),
+                Err(_) => println!("{URLS_VARIABLE} none"),
             }
         }
     }
@@ -244,7 +244,7 @@ mod tests {
         for (spared, last) in [("", "by proxy"), ("other.test,localhost", "direct")] {
             proxy.seen.lock().unwrap().clear();
             let environment = [
-                (TOLD, urls.clone()),
+                (URLS_VARIABLE, urls.clone()),
                 ("HTTPS_PROXY", by.clone()),
                 ("HTTP_PROXY", by.clone()),
                 ("NO_PROXY", spared.to_owned()),
@@ -253,7 +253,7 @@ mod tests {
             let said = run_bounded(program.to_str().unwrap(), &args, &environment, bounds).await.unwrap();
             let answers: Vec<&str> = said
                 .lines()
-                .filter_map(|line| line.split_once(TOLD))
+                .filter_map(|line| line.split_once(URLS_VARIABLE))
                 .map(|(_, answer)| answer.trim())
                 .collect();
             assert_eq!(answers, ["none", "by proxy", "direct", last], "{said}");
@@ -275,11 +275,8 @@ mod tests {
             (String::new(), None),
         ] {
             let answer = headers.clone();
-            let server = Server::start(None, move |_| crate::edge::http::testing::Reply {
-                headers: answer.clone(),
-                ..reply(429, "")
-            })
-            .await;
+            let server =
+                Server::start(None, move |_| Reply { headers: answer.clone(), ..reply(429, "") }).await;
             let said = Web::new().unwrap().call(&call(&format!("http://{}/", server.at), &[])).await.unwrap();
             assert_eq!(said.retry_after().map(|wait| wait.as_secs()), wanted, "{headers}");
         }

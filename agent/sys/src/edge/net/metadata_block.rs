@@ -137,6 +137,7 @@ fn list_wanted(installed: &[Vec<u8>]) -> Vec<Vec<u8>> {
     rules.iter().map(encode).collect()
 }
 
+/// The rule at which the block ends, and the rule that sends the machine's own packets there.
 fn build_skip(family: AddressFamily) -> [RuleMessage; 2] {
     let mut skip = build_rule(family, SKIP_PRIORITY, RuleAction::Goto);
     skip.attributes.extend([RuleAttribute::Iifname("lo".to_owned()), RuleAttribute::Goto(END_PRIORITY)]);

@@ -3,6 +3,7 @@
 
 pub mod routes;
 
+use std::cmp::Reverse;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 
@@ -142,86 +143,130 @@ const DEFAULT_ROUTE_POINTS: u32 = 200;
 const PRIVATE_ADDRESS_POINTS: u32 = 50;
 const SUBNET_POINTS: u32 = 20;
 
-/// Chooses one of the machine's addresses. Without a configured address or interface, and before k3s is set
-/// up with one, it chooses among the machine's own interfaces. An interface of a container or a tunnel counts
-/// only if there is nothing else, or if the default route uses it.
+/// Chooses the node's address, and a second one if pods have both families. The choice includes its reasons.
 pub fn choose(facts: AddressFacts<'_>, settings: AddressSettings<'_>) -> Result<Choice, AddressError> {
-    // Break ties by the interface's name, which does not depend on the order of drivers. Then take its first
-    // address: the kernel lists an interface's own address before those that were added.
-    let best = |candidates: Vec<&Address>| {
-        let rank = |(at, address): &(usize, &Address)| {
-            let (points, _) = score(address, facts, settings);
-            (points, std::cmp::Reverse(address.interface.clone()), std::cmp::Reverse(*at))
-        };
-        candidates.into_iter().enumerate().max_by_key(rank).map(|(_, address)| address.clone())
-    };
+    let first = choose_first(facts, settings)?;
+    let second = choose_second(first, facts, settings)?;
+
+    let is_chosen = |other: &Address| other == first || second == Some(other);
+    let others = facts.addresses.iter().filter(|other| is_usable(other.ip) && !is_chosen(other));
+    Ok(Choice {
+        ip: first.ip,
+        second: second.map(|second| second.ip),
+        interface: first.interface.clone(),
+        because: list_reasons_for(first, facts, settings),
+        passed_over: others.map(|other| (other.clone(), reason_against(other, facts, settings))).collect(),
+    })
+}
+
+fn choose_first<'a>(
+    facts: AddressFacts<'a>,
+    settings: AddressSettings<'_>,
+) -> Result<&'a Address, AddressError> {
     let usable = facts.addresses.iter().filter(|address| is_usable(address.ip));
-    let require_address = |ip: IpAddr| {
-        let list_all = || facts.addresses.iter().map(|a| a.ip.to_string()).collect::<Vec<_>>().join(", ");
-        let found = facts.addresses.iter().find(|address| address.ip == ip);
-        found.cloned().ok_or_else(|| AddressError::NotHere(ip, list_all()))
+    if let Some(ip) = settings.ips.first() {
+        return require_address(facts.addresses, *ip);
+    }
+    if let Some(interface) = settings.interface {
+        let best = best_of(usable.filter(|address| address.interface == interface), facts, settings);
+        return best.ok_or_else(|| AddressError::Interface(interface.to_owned()));
+    }
+    if let Some(kept) = find_address(facts.addresses, settings.used_by_k3s.first()) {
+        return Ok(kept);
+    }
+    if let Some(listed) = best_of(usable.filter(|own| settings.founders.contains(&own.ip)), facts, settings) {
+        return Ok(listed);
+    }
+    if let Some(configured) = find_address(facts.addresses, settings.in_user_k3s_config.first()) {
+        return Ok(configured);
+    }
+    choose_by_routes(facts, settings)
+}
+
+/// Chooses among the machine's own interfaces, when no setting names an address. An interface of a container or a
+/// tunnel counts only if there is nothing else, or if the default route uses it.
+fn choose_by_routes<'a>(
+    facts: AddressFacts<'a>,
+    settings: AddressSettings<'_>,
+) -> Result<&'a Address, AddressError> {
+    let route = facts.route.ok_or(AddressError::NoRoute)?;
+    let usable = facts.addresses.iter().filter(|address| is_usable(address.ip));
+    let leads_to_peers = |address: &Address| facts.toward_peers.contains(&address.ip);
+    let is_routed = |address: &Address| address.interface == route || leads_to_peers(address);
+
+    let mut eligible = candidates(facts.addresses);
+    // etcd refuses a member that connects from another address than it announces. So if the servers are
+    // in a VPN, this machine uses the VPN, too.
+    if settings.is_invited || !settings.founders.is_empty() {
+        let in_vpn = usable.clone().filter(|address| kind_of(&address.interface) == LinkKind::Vpn);
+        eligible.extend(in_vpn.filter(|address| leads_to_peers(address)));
+    }
+    // If the default route uses a tunnel, the peers are behind it.
+    if matches!(kind_of(route), LinkKind::Vpn | LinkKind::Container) {
+        eligible.retain(|address| is_routed(address));
+    }
+    if eligible.is_empty() {
+        eligible.extend(usable.filter(|address| is_routed(address)));
+    }
+    best_of(eligible, facts, settings).ok_or_else(|| AddressError::Interface(route.to_owned()))
+}
+
+/// The address of the other family than `first`, if one is configured or the pods need one.
+fn choose_second<'a>(
+    first: &Address,
+    facts: AddressFacts<'a>,
+    settings: AddressSettings<'_>,
+) -> Result<Option<&'a Address>, AddressError> {
+    if let Some(ip) = settings.ips.get(1) {
+        return require_address(facts.addresses, *ip).map(Some);
+    }
+    if !settings.is_dual_stack {
+        return Ok(None);
+    }
+    if settings.used_by_k3s.first() == Some(&first.ip)
+        && let Some(kept) = find_address(facts.addresses, settings.used_by_k3s.get(1))
+    {
+        return Ok(Some(kept));
+    }
+
+    // flannel takes both addresses from one interface.
+    let of_other_family = facts.addresses.iter().filter(|other| {
+        other.interface == first.interface && other.ip.is_ipv4() != first.ip.is_ipv4() && is_usable(other.ip)
+    });
+    let Some(best) = best_of(of_other_family, facts, settings) else {
+        let family = if first.ip.is_ipv4() { "IPv6" } else { "IPv4" };
+        return Err(AddressError::OneFamily { interface: first.interface.clone(), family });
     };
-    let is_founder_address = |address: &&Address| settings.founders.contains(&address.ip);
-    let chosen = if let Some(ip) = settings.ips.first() {
-        require_address(*ip)?
-    } else if let Some(interface) = settings.interface {
-        best(usable.filter(|address| address.interface == interface).collect())
-            .ok_or_else(|| AddressError::Interface(interface.to_owned()))?
-    } else if let Some(kept) = find_address(facts.addresses, settings.used_by_k3s.first()) {
-        kept.clone()
-    } else if let Some(listed) = best(usable.clone().filter(is_founder_address).collect()) {
-        listed
-    } else if let Some(configured) = find_address(facts.addresses, settings.in_user_k3s_config.first()) {
-        configured.clone()
-    } else {
-        let route = facts.route.ok_or(AddressError::NoRoute)?;
-        // "Routed" addresses are on the default route's interface, or are the source addresses for the peers.
-        let is_routed =
-            |address: &&Address| address.interface == route || facts.toward_peers.contains(&address.ip);
-        let routed: Vec<&Address> = usable.clone().filter(is_routed).collect();
-        let mut eligible = candidates(facts.addresses);
-        // etcd refuses a member that connects from another address than it announces. So if the servers are
-        // in a VPN, this machine uses the VPN, too.
-        let is_vpn_to_peers = |address: &&Address| {
-            kind_of(&address.interface) == LinkKind::Vpn && facts.toward_peers.contains(&address.ip)
-        };
-        if settings.is_invited || !settings.founders.is_empty() {
-            eligible.extend(usable.filter(is_vpn_to_peers));
-        }
-        // If the default route uses a tunnel, the peers are behind it.
-        if matches!(kind_of(route), LinkKind::Vpn | LinkKind::Container) {
-            eligible.retain(|address| routed.contains(address));
-        }
-        best(eligible).or_else(|| best(routed)).ok_or_else(|| AddressError::Interface(route.to_owned()))?
-    };
-    let is_used_by_k3s = settings.used_by_k3s.first() == Some(&chosen.ip);
-    let second_used_by_k3s =
-        if is_used_by_k3s { find_address(facts.addresses, settings.used_by_k3s.get(1)) } else { None };
-    let second = match settings.ips.get(1) {
-        Some(ip) => Some(require_address(*ip)?),
-        None if settings.is_dual_stack && second_used_by_k3s.is_some() => second_used_by_k3s.cloned(),
-        // flannel takes both addresses from one interface.
-        None if settings.is_dual_stack => {
-            let is_of_other_family = |address: &&Address| {
-                address.interface == chosen.interface
-                    && address.ip.is_ipv4() != chosen.ip.is_ipv4()
-                    && is_usable(address.ip)
-            };
-            let family = if chosen.ip.is_ipv4() { "IPv6" } else { "IPv4" };
-            let found = best(facts.addresses.iter().filter(is_of_other_family).collect());
-            let lacks = || AddressError::OneFamily { interface: chosen.interface.clone(), family };
-            Some(found.ok_or_else(lacks)?)
-        }
-        None => None,
-    };
-    let (_, mut because) = score(&chosen, facts, settings);
+    Ok(Some(best))
+}
+
+/// The address with the most points. A tie goes to the interface whose name sorts first, which does not depend on the
+/// order of drivers. Then its first address wins: the kernel lists an interface's own before those that were added.
+fn best_of<'a>(
+    addresses: impl IntoIterator<Item = &'a Address>,
+    facts: AddressFacts<'_>,
+    settings: AddressSettings<'_>,
+) -> Option<&'a Address> {
+    addresses.into_iter().min_by_key(|address| {
+        let (points, _reasons) = score(address, facts, settings);
+        (Reverse(points), address.interface.clone())
+    })
+}
+
+/// The reasons for the chosen address, the strongest first.
+fn list_reasons_for(
+    chosen: &Address,
+    facts: AddressFacts<'_>,
+    settings: AddressSettings<'_>,
+) -> Vec<&'static str> {
+    let (_points, mut because) = score(chosen, facts, settings);
     if !settings.ips.is_empty() {
         because.insert(0, "configured");
     } else if settings.interface.is_some() {
         because.insert(0, "the configured interface");
-    } else if is_used_by_k3s {
+    } else if settings.used_by_k3s.first() == Some(&chosen.ip) {
         because.insert(0, "k3s is set up with it");
-    } else if is_founder_address(&&chosen) {
+    } else if settings.founders.contains(&chosen.ip) {
         because.insert(0, "founders lists it");
     } else if settings.in_user_k3s_config.first() == Some(&chosen.ip) {
         because.insert(0, "k3s's own configuration names it");
@@ -229,14 +274,13 @@ pub fn choose(facts: AddressFacts<'_>, settings: AddressSettings<'_>) -> Result<
     if because.is_empty() {
         because.push("there is no other");
     }
-    let is_chosen = |other: &Address| *other == chosen || second.as_ref() == Some(other);
-    let others = facts.addresses.iter().filter(|other| is_usable(other.ip) && !is_chosen(other));
-    Ok(Choice {
-        passed_over: others.map(|other| (other.clone(), reason_against(other, facts, settings))).collect(),
-        ip: chosen.ip,
-        second: second.as_ref().map(|second| second.ip),
-        interface: chosen.interface,
-        because,
+    because
+}
+
+fn require_address(addresses: &[Address], ip: IpAddr) -> Result<&Address, AddressError> {
+    find_address(addresses, Some(&ip)).ok_or_else(|| {
+        let all: Vec<String> = addresses.iter().map(|address| address.ip.to_string()).collect();
+        AddressError::NotHere(ip, all.join(", "))
     })
 }
 
@@ -372,9 +416,10 @@ pub fn node_address(
         return Err(error);
     }
     let choice = choose(facts, settings)?;
-    find_unresolved_seeds(peers, facts, settings)
-        .or_else(|| refuse_public(peers, &choice, settings))
-        .map_or(Ok(choice), Err)
+    match find_unresolved_seeds(peers, facts, settings).or_else(|| refuse_public(peers, &choice, settings)) {
+        Some(error) => Err(error),
+        None => Ok(choice),
+    }
 }
 
 /// Refuses a public address that nobody has asked for, if all given peers have private ones.
@@ -384,11 +429,8 @@ fn refuse_public(peers: &PeerHints, choice: &Choice, settings: AddressSettings<'
         || [settings.ips, settings.used_by_k3s, settings.founders, settings.in_user_k3s_config]
             .iter()
             .any(|list| list.contains(&own));
-    if was_requested
-        || is_private(own)
-        || is_in_vpn_range(own)
-        || kind_of(&choice.interface) != LinkKind::Machine
-    {
+    let is_vpn_or_container = is_in_vpn_range(own) || kind_of(&choice.interface) != LinkKind::Machine;
+    if was_requested || is_private(own) || is_vpn_or_container {
         return None;
     }
 
@@ -599,17 +641,9 @@ mod tests {
     #[test]
     fn the_own_address_that_founders_lists_is_the_nodes_whichever_interface_has_it() {
         let host = [("eth0", "10.0.0.5", 24), ("eth0", "10.0.0.50", 24), ("tailscale0", "100.64.0.1", 32)];
-        let all = host.map(|(interface, ip, prefix)| Address {
-            interface: interface.to_owned(),
-            ip: ip.parse().unwrap(),
-            prefix,
-        });
-        let ips = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect::<Vec<IpAddr>>();
-        let facts = AddressFacts {
-            addresses: &all,
-            route: Some("eth0"),
-            toward_peers: &all[..1].iter().map(|a| a.ip).collect::<Vec<_>>(),
-        };
+        let all = addresses(&host);
+        let ips = |texts: &[&str]| texts.iter().map(|text| ip(text)).collect::<Vec<IpAddr>>();
+        let facts = AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[all[0].ip] };
         for (founders, kept, wanted) in [
             (&["100.64.0.1", "100.64.0.2", "100.64.0.3"][..], &[][..], "100.64.0.1"),
             (&["10.0.0.50", "10.0.0.51"], &[], "10.0.0.50"),
@@ -627,20 +661,15 @@ mod tests {
         let settings = AddressSettings { founders: &founders, ..AddressSettings::default() };
         let through = AddressFacts { toward_peers: &[all[2].ip], ..facts };
         assert_eq!(choose(through, settings).unwrap().ip, all[2].ip);
-        assert_eq!(
-            choose(through, AddressSettings::default()).unwrap().ip,
-            all[0].ip,
-            "a VPN that nobody named"
-        );
+        let without_founders = choose(through, AddressSettings::default()).unwrap();
+        assert_eq!(without_founders.ip, all[0].ip, "a VPN that nobody named");
         // The tunnel comes up after the agent.
         let early = AddressFacts { addresses: &all[..2], ..facts };
         let founders = ips(&["100.64.0.1", "100.64.0.2"]);
         let settings = AddressSettings { founders: &founders, ..AddressSettings::default() };
         let nowhere = |_| None;
-        assert!(matches!(
-            find_late_address(&PeerHints::default(), early, settings, nowhere),
-            Some(AddressError::Late(_))
-        ));
+        let error = find_late_address(&PeerHints::default(), early, settings, nowhere);
+        assert!(matches!(error, Some(AddressError::Late(_))));
         assert_eq!(find_late_address(&PeerHints::default(), facts, settings, nowhere), None);
     }
 
@@ -648,43 +677,21 @@ mod tests {
     fn the_address_follows_the_wish_then_the_seeds_then_the_route() {
         let settings = |ips, interface| AddressSettings { ips, interface, ..AddressSettings::default() };
         let (six, nowhere_here) = ([ip("fd00::5")], [ip("10.9.9.9")]);
-        let v6 = AddressSettings { v6_first: true, ..AddressSettings::default() };
+        let plain = AddressSettings::default();
+        let v6 = AddressSettings { v6_first: true, ..plain };
+        let docker = settings(&[], Some("docker0"));
         for (name, route, toward, settings, wanted) in [
-            ("route", Some("eth0"), "", AddressSettings::default(), Ok("10.0.0.5")),
+            ("route", Some("eth0"), "", plain, Ok("10.0.0.5")),
             ("IPv6 pods", Some("eth0"), "", v6, Ok("fd00::5")),
             ("interface", Some("eth0"), "", settings(&[], Some("eth1")), Ok("192.168.1.5")),
-            (
-                "a container's interface, asked for",
-                Some("eth0"),
-                "",
-                settings(&[], Some("docker0")),
-                Ok("172.17.0.1"),
-            ),
+            ("a container's interface, asked for", Some("eth0"), "", docker, Ok("172.17.0.1")),
             ("node-ip", None, "", settings(&six, None), Ok("fd00::5")),
-            ("seeds", Some("eth0"), "192.168.1.5", AddressSettings::default(), Ok("192.168.1.5")),
-            (
-                "seeds by IPv6, pods by IPv4",
-                Some("eth0"),
-                "fd00::5",
-                AddressSettings::default(),
-                Ok("10.0.0.5"),
-            ),
-            (
-                "seeds behind a container bridge",
-                Some("eth0"),
-                "172.17.0.1",
-                AddressSettings::default(),
-                Ok("10.0.0.5"),
-            ),
-            ("no route", None, "192.168.1.5", AddressSettings::default(), Err(AddressError::NoRoute)),
+            ("seeds", Some("eth0"), "192.168.1.5", plain, Ok("192.168.1.5")),
+            ("seeds by IPv6, pods by IPv4", Some("eth0"), "fd00::5", plain, Ok("10.0.0.5")),
+            ("seeds behind a container bridge", Some("eth0"), "172.17.0.1", plain, Ok("10.0.0.5")),
+            ("no route", None, "192.168.1.5", plain, Err(AddressError::NoRoute)),
             ("loopback", None, "", settings(&[], Some("lo")), Err(AddressError::Interface("lo".into()))),
-            (
-                "a route by an interface without an address",
-                Some("eth9"),
-                "",
-                AddressSettings::default(),
-                Ok("10.0.0.5"),
-            ),
+            ("a route by an interface without an address", Some("eth9"), "", plain, Ok("10.0.0.5")),
         ] {
             let all = addresses(&HOST);
             let toward: Vec<IpAddr> = toward.parse().into_iter().collect();
@@ -692,10 +699,8 @@ mod tests {
             assert_eq!(chosen.map(|choice| choice.ip), wanted.map(ip), "{name}");
         }
         let all = addresses(&HOST);
-        let nowhere = choose(
-            AddressFacts { addresses: &all, ..AddressFacts::default() },
-            settings(&nowhere_here, None),
-        );
+        let facts = AddressFacts { addresses: &all, ..AddressFacts::default() };
+        let nowhere = choose(facts, settings(&nowhere_here, None));
         assert!(matches!(nowhere, Err(AddressError::NotHere(..))));
     }
 
@@ -703,11 +708,8 @@ mod tests {
     fn among_the_addresses_of_one_interface_the_private_and_the_first_win_and_virtual_ones_lose() {
         let chosen = |all: &[(&str, &str, u8)]| {
             let all = addresses(all);
-            choose(
-                AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[] },
-                AddressSettings::default(),
-            )
-            .unwrap()
+            let facts = AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[] };
+            choose(facts, AddressSettings::default()).unwrap()
         };
         let virtual_first = [("eth0", "10.0.0.100", 32), ("eth0", "10.0.0.5", 24)];
         assert_eq!(chosen(&virtual_first).ip, ip("10.0.0.5"));
@@ -775,13 +777,8 @@ mod tests {
         assert_eq!(seen(&globals, both), Ok((four, Some(six))));
         let only_local = [("eth0", "10.0.0.5", 24), ("eth0", "fe80::1", 64)];
         assert!(matches!(seen(&only_local, both), Err(AddressError::OneFamily { family: "IPv6", .. })));
-        assert_eq!(
-            seen(
-                &[("eth0", "fd00::5", 64)],
-                AddressSettings { v6_first: true, ..AddressSettings::default() }
-            ),
-            Ok((six, None))
-        );
+        let only_six = AddressSettings { v6_first: true, ..AddressSettings::default() };
+        assert_eq!(seen(&[("eth0", "fd00::5", 64)], only_six), Ok((six, None)));
         let all = addresses(&HOST);
         let message = choose(AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[] }, both)
             .unwrap()
@@ -896,19 +893,12 @@ mod tests {
         assert!(message.contains("eth0 and eth1") && message.contains("k1, k2"), "{message}");
         let one_card = addresses(&NAT[..1]);
         let (configured, kept) = (Some("eth1"), [ip("10.0.2.15")]);
+        let plain = AddressSettings::default();
         for (what, facts, settings) in [
-            ("one card", AddressFacts { addresses: &one_card, ..facts }, AddressSettings::default()),
-            (
-                "the way is known",
-                AddressFacts { toward_peers: &[ip("192.168.56.11")], ..facts },
-                AddressSettings::default(),
-            ),
-            (
-                "the interface is set",
-                facts,
-                AddressSettings { interface: configured, ..AddressSettings::default() },
-            ),
-            ("a member", facts, AddressSettings { used_by_k3s: &kept, ..AddressSettings::default() }),
+            ("one card", AddressFacts { addresses: &one_card, ..facts }, plain),
+            ("the way is known", AddressFacts { toward_peers: &[ip("192.168.56.11")], ..facts }, plain),
+            ("the interface is set", facts, AddressSettings { interface: configured, ..plain }),
+            ("a member", facts, AddressSettings { used_by_k3s: &kept, ..plain }),
         ] {
             assert_eq!(find_unresolved_seeds(&names, facts, settings), None, "{what}");
         }
@@ -921,13 +911,9 @@ mod tests {
         let late = |peers, facts, settings| {
             find_late_address(peers, facts, settings, source_towards(&early)).is_some()
         };
-        assert!(
-            late(&near, facts, AddressSettings::default()) && !late(&far, facts, AddressSettings::default())
-        );
-        assert!(
-            late(&far, facts, member)
-                && !late(&near, facts, AddressSettings { interface: configured, ..member })
-        );
+        assert!(late(&near, facts, plain) && !late(&far, facts, plain));
+        assert!(late(&far, facts, member));
+        assert!(!late(&near, facts, AddressSettings { interface: configured, ..member }));
         let both = addresses(&CLOUD);
         assert!(!late(&near, AddressFacts { addresses: &both, ..facts }, member));
     }

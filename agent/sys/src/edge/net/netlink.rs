@@ -49,7 +49,8 @@ pub(crate) fn send_request(kind: u16, flags: u16, body: Vec<u8>) -> io::Result<V
     crate::edge::seam::refuse_network()?;
     let mut socket = Socket::new(NETLINK_ROUTE)?;
     socket.bind_auto()?;
-    socket.connect(&SocketAddr::new(0, 0))?;
+    let kernel = SocketAddr::new(0, 0);
+    socket.connect(&kernel)?;
     let mut header = NetlinkHeader::default();
     header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
     let mut request = NetlinkMessage::new(header, NetlinkPayload::InnerMessage(Message { kind, body }));
@@ -70,7 +71,8 @@ pub(crate) fn send_request(kind: u16, flags: u16, body: Vec<u8>) -> io::Result<V
                 // The end of a list, or an acknowledgement.
                 _ => return Ok(answers),
             }
-            rest = rest.get((answer.header.length as usize).next_multiple_of(4)..).unwrap_or_default();
+            let padded_length = (answer.header.length as usize).next_multiple_of(4);
+            rest = rest.get(padded_length..).unwrap_or_default();
         }
     }
 }

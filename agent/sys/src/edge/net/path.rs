@@ -13,10 +13,12 @@ use crate::edge::clock;
 
 /// The first port of traceroute: closed on nearly every machine, and allowed by many firewalls.
 const PORT: u16 = 33_434;
-/// A packet size that every link must carry: for IPv4, and for IPv6.
-const MINIMUM_MTU: [u32; 2] = [576, 1_280];
-/// The size of the IP and UDP headers: for IPv4, and for IPv6.
-const HEADER_BYTES: [u32; 2] = [28, 48];
+/// A packet size that every link must carry.
+const MINIMUM_MTU_V4: u32 = 576;
+const MINIMUM_MTU_V6: u32 = 1_280;
+/// The size of the IP and UDP headers.
+const HEADER_BYTES_V4: u32 = 28;
+const HEADER_BYTES_V6: u32 = 48;
 /// Common sizes, the largest first. If packets are lost without an answer, the result is one of them.
 const USUAL_SIZES: [u32; 17] = [
     8_951, 8_942, 1_500, 1_492, 1_480, 1_472, 1_460, 1_450, 1_440, 1_420, 1_400, 1_380, 1_350, 1_320, 1_300,
@@ -68,7 +70,7 @@ trait PathProbe {
 /// Measures the path to an address. Blocks for about 8 s at most.
 pub fn measure(to: IpAddr) -> PathMtu {
     match Socket::connect(SocketAddr::new(to, PORT)) {
-        Ok(mut socket) => probe_path(&mut socket, MINIMUM_MTU[usize::from(to.is_ipv6())]),
+        Ok(mut socket) => probe_path(&mut socket, if to.is_ipv6() { MINIMUM_MTU_V6 } else { MINIMUM_MTU_V4 }),
         Err(error) => PathMtu::unknown(None, error.to_string()),
     }
 }
@@ -104,19 +106,7 @@ fn search_largest_packet(
             ProbeResult::Silence => break,
         }
     }
-    // No answer: a binary search finds the largest common size that arrives.
-    let mut largest_arrived = minimum_mtu.min(interface_mtu);
-    let mut sizes: Vec<u32> =
-        USUAL_SIZES.into_iter().filter(|size| *size < upper_bound && *size > largest_arrived).collect();
-    while !sizes.is_empty() && !probe.is_out_of_time() {
-        let middle = sizes.len() / 2;
-        if probe.send(sizes[middle])? == ProbeResult::Arrived {
-            largest_arrived = sizes[middle];
-            sizes.truncate(middle);
-        } else {
-            sizes.drain(..=middle);
-        }
-    }
+    let largest_arrived = search_usual_sizes(probe, minimum_mtu.min(interface_mtu), upper_bound)?;
 
     // Confirm the result, because a busy or rate-limited peer also leaves packets unanswered.
     if probe.send(upper_bound)? == ProbeResult::Arrived {
@@ -126,6 +116,23 @@ fn search_largest_packet(
         return unknown("the machine has stopped answering");
     }
     Ok(PathMtu { silent: true, ..measured(largest_arrived) })
+}
+
+/// A binary search for the largest usual size that arrives, between a size that has arrived and one that was lost.
+fn search_usual_sizes(probe: &mut impl PathProbe, mut arrived: u32, lost: u32) -> std::io::Result<u32> {
+    let mut sizes: Vec<u32> =
+        USUAL_SIZES.into_iter().filter(|size| arrived < *size && *size < lost).collect();
+    while !sizes.is_empty() && !probe.is_out_of_time() {
+        // The larger sizes come before the middle.
+        let middle = sizes.len() / 2;
+        if probe.send(sizes[middle])? == ProbeResult::Arrived {
+            arrived = sizes[middle];
+            sizes.truncate(middle);
+        } else {
+            sizes.drain(..=middle);
+        }
+    }
+    Ok(arrived)
 }
 
 /// A connected UDP socket whose datagrams are not fragmented.
@@ -184,7 +191,8 @@ impl PathProbe for Socket {
     }
 
     fn send(&mut self, bytes: u32) -> std::io::Result<ProbeResult> {
-        let payload = vec![0_u8; (bytes.saturating_sub(HEADER_BYTES[usize::from(self.v6)])) as usize];
+        let header_bytes = if self.v6 { HEADER_BYTES_V6 } else { HEADER_BYTES_V4 };
+        let payload = vec![0_u8; bytes.saturating_sub(header_bytes) as usize];
         let mut answer = [0_u8; 16];
         for wait in TRY_TIMEOUTS {
             // A late answer to an earlier datagram makes this call fail. Then it is sent again.
@@ -197,10 +205,13 @@ impl PathProbe for Socket {
             }
             self.socket.set_read_timeout(Some(wait))?;
             match self.socket.recv(&mut answer) {
-                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
-                Err(error) if error.kind() != ErrorKind::ConnectionRefused => return too_large_or(error),
-                // "Port unreachable" shows as `ConnectionRefused`. Real data proves the arrival, too.
-                _ => return Ok(ProbeResult::Arrived),
+                Ok(_) => return Ok(ProbeResult::Arrived),
+                Err(error) => match error.kind() {
+                    // This is how "port unreachable" shows.
+                    ErrorKind::ConnectionRefused => return Ok(ProbeResult::Arrived),
+                    ErrorKind::WouldBlock | ErrorKind::TimedOut => {}
+                    _ => return too_large_or(error),
+                },
             }
             if self.is_out_of_time() {
                 break;
@@ -283,10 +294,7 @@ mod tests {
     fn a_machine_that_says_nothing_leaves_it_unknown() {
         let mut probe = Network { heard: false, ..network(1_500, 1_500, 1_500) };
         let seen = probe_path(&mut probe, 576);
-        assert!(
-            matches!(&seen.bytes, Known::Unknown(_)) && seen.own == Some(1_500) && !seen.silent,
-            "{seen:?}"
-        );
+        assert!(seen.bytes.is_unknown() && seen.own == Some(1_500) && !seen.silent, "{seen:?}");
         assert_eq!(probe.sent, 1);
     }
 

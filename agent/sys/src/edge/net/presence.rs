@@ -56,10 +56,8 @@ async fn probe(address: IpAddr, ports: [u16; 2]) -> Presence {
 async fn connect(at: SocketAddr) -> io::Result<()> {
     #[cfg(feature = "testing")]
     if let Some(seam) = crate::edge::seam::current() {
-        return seam
-            .run_command(&format!("connect {}", at.ip()))
-            .map(drop)
-            .or(Err(ErrorKind::TimedOut.into()));
+        let answer = seam.run_command(&format!("connect {}", at.ip()));
+        return answer.map(drop).map_err(|_| ErrorKind::TimedOut.into());
     }
     timeout(ATTEMPT_TIMEOUT, TcpStream::connect(at)).await?.map(drop)
 }

@@ -163,6 +163,7 @@ fn query(message_type: u16, flags: u16, request: InetRequest) -> io::Result<Vec<
     header.flags = NLM_F_REQUEST | flags;
     let mut message = NetlinkMessage::new(header, SockDiagMessage::InetRequest(request).into());
     message.finalize();
+    // `finalize` sets the type of a query, so this must come after it.
     message.header.message_type = message_type;
     let mut bytes = vec![0; message.buffer_len()];
     message.serialize(&mut bytes);

@@ -1,5 +1,8 @@
 //! Sets up an `object_store` client for a single operation on a bucket. That is cheap, because all clients share
 //! their connections, and it gives each operation fresh credentials and its own record of the store's response.
+//!
+//! The library rejects keys with empty segments, such as `a//b`. The part of a key up to its last empty segment, the
+//! "odd folder", is therefore hidden from it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,8 +59,7 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// A client for one object. `body` is the content to write, if any. The library rejects empty path segments,
-    /// so the part of the key that has them (the "odd folder") goes into the endpoint's URL instead.
+    /// A client for one object. `body` is the content to write, if any. The odd folder goes into the endpoint's URL.
     pub(super) async fn for_object(
         bucket: &Bucket,
         key: &str,
@@ -96,7 +98,8 @@ impl Client {
 pub(super) fn split_odd_folder(key: &str) -> (&str, &str) {
     match key.rfind("//") {
         Some(at) => key.split_at(at + 2),
-        None => key.split_at(usize::from(key.starts_with('/'))),
+        None if key.starts_with('/') => key.split_at(1),
+        None => ("", key),
     }
 }
 
@@ -130,42 +133,30 @@ fn connect(
                 .with_credentials(Arc::new(StaticCredentialProvider::new(key.credential().map_err(failed)?)))
                 .with_client_options(ClientOptions::new().with_default_headers(checksum_header(body)?))
                 // Not every store can delete several objects in one request.
-                .with_disable_bulk_delete(true);
-            Box::new(
-                builder
-                    .with_retry(retries())
-                    .with_http_connector(transport.clone())
-                    .build()
-                    .map_err(failed)?,
-            )
+                .with_disable_bulk_delete(true)
+                .with_retry(retries())
+                .with_http_connector(transport.clone());
+            Box::new(builder.build().map_err(failed)?)
         }
         Access::Google { token } => {
             let credential = GcpCredential { bearer: token.expose().to_owned() };
             let builder = GoogleCloudStorageBuilder::new()
                 .with_bucket_name(&bucket.name)
                 .with_base_url(endpoint.as_deref().unwrap_or("https://storage.googleapis.com"))
-                .with_credentials(Arc::new(StaticCredentialProvider::new(credential)));
-            Box::new(
-                builder
-                    .with_retry(retries())
-                    .with_http_connector(transport.clone())
-                    .build()
-                    .map_err(failed)?,
-            )
+                .with_credentials(Arc::new(StaticCredentialProvider::new(credential)))
+                .with_retry(retries())
+                .with_http_connector(transport.clone());
+            Box::new(builder.build().map_err(failed)?)
         }
         Access::Azure { account, token } => {
             let builder = MicrosoftAzureBuilder::new()
                 .with_account(account)
                 .with_container_name(&bucket.name)
                 .with_endpoint(endpoint.unwrap_or_else(|| format!("https://{account}.blob.core.windows.net")))
-                .with_bearer_token_authorization(token.expose());
-            Box::new(
-                builder
-                    .with_retry(retries())
-                    .with_http_connector(transport.clone())
-                    .build()
-                    .map_err(failed)?,
-            )
+                .with_bearer_token_authorization(token.expose())
+                .with_retry(retries())
+                .with_http_connector(transport.clone());
+            Box::new(builder.build().map_err(failed)?)
         }
     };
     Ok(service)

@@ -139,12 +139,11 @@ impl Bucket {
 
         // The version is current, yet the write was refused. Ceph does that unless the ETag has no quotes:
         // tracker.ceph.com/issues/64439. If the store refuses that form too, it does not support the condition.
-        match self.put_bytes(key, body, WriteIf::Same(&version.without_quotes())).await? {
-            PutResult::ConditionFailed if self.has_version(key, version).await? => {
-                Ok(PutResult::ConditionUnsupported)
-            }
-            result => Ok(result),
+        let result = self.put_bytes(key, body, WriteIf::Same(&version.without_quotes())).await?;
+        if result == PutResult::ConditionFailed && self.has_version(key, version).await? {
+            return Ok(PutResult::ConditionUnsupported);
         }
+        Ok(result)
     }
 
     async fn has_version(&self, key: &str, version: &Version) -> Result<bool, StoreError> {

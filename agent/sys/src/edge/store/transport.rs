@@ -22,6 +22,8 @@ use crate::edge::http::web::Web;
 
 /// The timeout of one request, which carries at most one part of an object.
 const PART_TIMEOUT: Duration = Duration::from_secs(120);
+/// One part of an object, with a margin.
+const MAX_ANSWER_BYTES: usize = PART_BYTES + (1 << 20);
 /// A longer body is no error document.
 const MAX_ERROR_BYTES: usize = 64 << 10;
 
@@ -152,7 +154,7 @@ impl HttpService for Transport {
         let (head, body) = request.into_parts();
         let request = http::Request::from_parts(head, body.collect().await?.to_bytes());
 
-        match self.web.send(request, PART_TIMEOUT, PART_BYTES + (1 << 20)).await {
+        match self.web.send(request, PART_TIMEOUT, MAX_ANSWER_BYTES).await {
             Ok(response) => {
                 let answer =
                     Answer { status: response.status, headers: response.headers, body: response.body.into() };

@@ -70,11 +70,18 @@ impl Bus {
             let file_state = self.get(unit, &[UNIT_FILE_STATE]).await?.pop()?;
             return Some(format!("LoadState={load_state}\nUnitFileState={file_state}\n{NEVER_STARTED}"));
         }
-        let values = self.get(unit, &[&PROPERTIES[..], &[CHANGED_AT]].concat()).await?;
+
+        // `PROPERTIES` begins with the time of the last change. Read it again at the end: if it differs, the unit has
+        // changed meanwhile, and the values may not fit together.
+        let mut asked = PROPERTIES.to_vec();
+        asked.push(CHANGED_AT);
+        let values = self.get(unit, &asked).await?;
+        if values.first() != values.last() {
+            return None;
+        }
         let lines =
             PROPERTIES.iter().zip(&values).map(|((_, name), value)| [name, "=", value, "\n"].concat());
-        // The time of the last change was read first and last. If it differs, the values may not fit together.
-        (values.first() == values.last()).then(|| lines.collect())
+        Some(lines.collect())
     }
 
     /// Requests the properties in one batch. systemd replies in order, and may send signals in between.
@@ -117,23 +124,27 @@ fn encode_get_call(serial: u32, unit: &str, (interface, name): Property) -> Opti
     };
     let path = format!("/org/freedesktop/systemd1/unit/{}", unit.bytes().map(escape).collect::<String>());
     let mut fields = Vec::new();
-    // The header fields 1 to 3 are the object's path, the interface and the method. Each is a variant: a signature of
-    // one letter (`o` for a path, `s` for a string), then the value, padded to eight bytes.
-    for (code, kind, text) in
+    // The header fields 1 to 3 are the object's path, the interface and the method. Each has its code, a signature
+    // (its length, `o` for a path or `s` for a string, and a zero byte), and the value, padded to eight bytes.
+    for (code, signature, text) in
         [(1, b'o', path.as_str()), (2, b's', "org.freedesktop.DBus.Properties"), (3, b's', "Get")]
     {
-        fields.extend([code, 1, kind, 0]);
+        fields.extend([code, 1, signature, 0]);
         put_string(&mut fields, text)?;
         fields.resize(fields.len().next_multiple_of(8), 0);
     }
-    // Header field 8 is the signature of the body: two strings.
+    // Header field 8 is the signature (`g`) of the body: two strings (`ss`).
     fields.extend(b"\x08\x01g\0\x02ss\0");
     let mut body = Vec::new();
     put_string(&mut body, &format!("org.freedesktop.systemd1.{interface}"))?;
     put_string(&mut body, name)?;
-    let numbers = [body.len().try_into().ok()?, serial, fields.len().try_into().ok()?].map(u32::to_le_bytes);
+
     // Little-endian, the message's type, no flags, protocol version 1.
-    Some([&[b'l', METHOD_CALL, 0, 1], numbers.as_flattened(), &fields, &body].concat())
+    let mut message = vec![b'l', METHOD_CALL, 0, 1];
+    message.extend(u32::try_from(body.len()).ok()?.to_le_bytes());
+    message.extend(serial.to_le_bytes());
+    message.extend(u32::try_from(fields.len()).ok()?.to_le_bytes());
+    Some([message, fields, body].concat())
 }
 
 fn put_string(to: &mut Vec<u8>, text: &str) -> Option<()> {
@@ -143,7 +154,8 @@ fn put_string(to: &mut Vec<u8>, text: &str) -> Option<()> {
     Some(())
 }
 
-/// Decodes a D-Bus variant with a string (`s`), a `u32` (`u`) or a `u64` (`t`) as text.
+/// Decodes a D-Bus variant as text. After three bytes of signature, and padding, it has a `u32` (`u`) at offset 4,
+/// a `u64` (`t`) at 8, or a string (`s`) with its length at 4 and its bytes at 8.
 fn decode_variant(body: &[u8]) -> Option<String> {
     Some(match body.get(..3)? {
         b"\x01s\0" => String::from_utf8(body.get(8..8 + length(body, 4)?)?.to_vec()).ok()?,

@@ -1,7 +1,7 @@
 //! Controls services through the init system, systemd or OpenRC. A start never waits, because k3s reports READY
 //! only when the cluster has a quorum, which may need other nodes that wait for this one.
 //!
-//! k3s's unit runs the gate as its `ExecCondition`.
+//! The "gate" is Muster's check before every start of k3s, which k3s's unit runs as its `ExecCondition`.
 
 mod bus;
 pub mod inhibitor;
@@ -238,9 +238,8 @@ impl Init for Systemd {
     }
 
     async fn has_loaded_unit_files(&self, service: &str) -> bool {
-        let shown =
-            exec::run("systemctl", &["show", "--property=NeedDaemonReload", &unit(service)], QUERY_TIMEOUT)
-                .await;
+        let args = ["show", "--property=NeedDaemonReload", &unit(service)];
+        let shown = exec::run("systemctl", &args, QUERY_TIMEOUT).await;
         shown.is_ok_and(|out| out.stdout.trim() == "NeedDaemonReload=no")
     }
 
@@ -282,11 +281,15 @@ impl Init for Systemd {
     }
 
     async fn enable(&self, service: &str) -> Result<(), InitError> {
-        self.run("enable", &["enable", &unit(service)], COMMAND_TIMEOUT).await.map(|()| sync_links(WANTS))
+        self.run("enable", &["enable", &unit(service)], COMMAND_TIMEOUT).await?;
+        sync_links(WANTS);
+        Ok(())
     }
 
     async fn disable(&self, service: &str) -> Result<(), InitError> {
-        self.run("disable", &["disable", &unit(service)], COMMAND_TIMEOUT).await.map(|()| sync_links(WANTS))
+        self.run("disable", &["disable", &unit(service)], COMMAND_TIMEOUT).await?;
+        sync_links(WANTS);
+        Ok(())
     }
 
     async fn tail(&self, service: &str, lines: usize) -> Known<String> {

@@ -64,13 +64,8 @@ impl OpenRc {
         };
         let count = fs::known_text(&self.service_values.join(service).join("start_count"));
         let restarts = count.yes().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
-        Known::Yes(UnitState {
-            active: active.into(),
-            sub: sub.into(),
-            enabled,
-            restarts,
-            ..UnitState::default()
-        })
+        let (active, sub) = (active.to_owned(), sub.to_owned());
+        Known::Yes(UnitState { active, sub, enabled, restarts, ..UnitState::default() })
     }
 }
 

@@ -7,7 +7,7 @@ use muster_kube::reports::{PublishedReport, ReportKind};
 use muster_report::decisions::chain::{ChainFile, Entry, read};
 use muster_report::decisions::files;
 
-use super::{LogArgs, ShownDecision, print_entries, select, utc};
+use super::{BEFORE_FIRST_ENTRY, LogArgs, ShownDecision, print_entries, select, utc};
 use crate::cli::remote::{Remote, describe_staleness};
 use crate::cli::terminal::screen::without_counters;
 use crate::cli::{DONE, Invocation, output, status};
@@ -83,8 +83,8 @@ fn check_freshness(remote: &Remote) -> anyhow::Result<()> {
 
 fn select_decisions(log: &PublishedReport, is_wanted: impl Fn(&Entry) -> bool) -> Vec<ShownDecision> {
     let file = ChainFile { name: files::NEWER, bytes: &log.content };
-    let (decisions, _hash_check) =
-        select(/* older file */ None, file, /* after entry */ 0, is_wanted);
+    let older_file = None;
+    let (decisions, _hash_check) = select(older_file, file, BEFORE_FIRST_ENTRY, is_wanted);
     decisions
 }
 

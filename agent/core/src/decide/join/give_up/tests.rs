@@ -21,7 +21,7 @@ fn trying(ours: &Settings) -> Observed {
     seen.k3s.configuration = Known::Yes(());
     seen.k3s.faults =
         vec![crate::k3s::K3sFault::Logged(Rule::K3sPortTaken, "another program holds a port".into())];
-    seen.watch.trying_for = ours.healing.promotion_timeout + PATIENCE_MARGIN;
+    seen.watch.trying_for = ours.healing.promotion_timeout + TIMEOUT_MARGIN;
     seen.members = Known::Yes(vec![listed("node2", false, 2), listed("node3", false, 3)]);
     heal_of(&mut seen).own.wal = Known::Absent;
     seen
@@ -38,7 +38,7 @@ fn discards(plan: &Plan) -> Option<&str> {
 /// (`Removed learner … from etcd cluster`), and k3s adds it again.
 #[test]
 fn by_default_it_gives_up_before_its_learner_is_removed() {
-    assert!(settings(&[]).healing.promotion_timeout + PATIENCE_MARGIN < Duration::from_secs(300));
+    assert!(settings(&[]).healing.promotion_timeout + TIMEOUT_MARGIN < Duration::from_secs(300));
 }
 
 #[test]

@@ -48,7 +48,7 @@ impl RouteTable {
     /// The routes in the text of [`Self::path`].
     pub fn parse(self, text: &str) -> Result<Vec<Route>, MalformedRoute> {
         let mut routes = Vec::new();
-        let header_lines = usize::from(self == Self::V4);
+        let header_lines = if self == Self::V4 { 1 } else { 0 };
         for line in text.lines().skip(header_lines).filter(|line| !line.trim().is_empty()) {
             let fields: Vec<&str> = line.split_whitespace().collect();
             let parsed = match self {
