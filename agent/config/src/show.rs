@@ -162,3 +162,20 @@ pub fn table(rows: &[ShownSetting]) -> String {
         .map(|[key, value, origin]| format!("{key:key_width$}  {value:value_width$}  {origin}\n"))
         .collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_in_place_of_its_files_path_is_masked() {
+        const SECRET_FILES: [&str; 5] =
+            ["token-file", "password-file", "secret-file", "key-file", "credentials-file"];
+        let is_secret_file = |key: &&Key| SECRET_FILES.iter().any(|suffix| key.name().ends_with(suffix));
+
+        for key in Key::ALL.iter().filter(is_secret_file) {
+            assert_eq!(masked_text(*key, "the secret itself"), MASK, "{}", key.name());
+            assert_eq!(masked_text(*key, "/etc/muster/file"), "/etc/muster/file");
+        }
+    }
+}

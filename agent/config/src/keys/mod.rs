@@ -435,6 +435,8 @@ impl Key {
                 | Key::K3sAgentTokenFile
                 | Key::MonitorUrlFile
                 | Key::DatastorePasswordFile
+                | Key::DatastoreKeyFile
+                | Key::BackupCredentialsFile
                 | Key::DiscoveryHetznerTokenFile
                 | Key::DiscoveryOpenstackSecretFile
                 | Key::DiscoveryDigitaloceanTokenFile
