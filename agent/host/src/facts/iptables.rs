@@ -200,10 +200,11 @@ impl<'a> ChainWalker<'a> {
 
 /// The conditions of a rule, added to those of the jump that leads to its chain.
 fn parse_match(words: &[&str], outer: &Match) -> Match {
+    let is_value = |word: &&str| !word.starts_with('-') && *word != "!";
     let mut conditions = outer.clone();
     let mut words = words.iter().copied().peekable();
     while let Some(option) = words.next() {
-        let value = words.next_if(|word| !word.starts_with('-') && *word != "!").unwrap_or_default();
+        let value = words.next_if(is_value).unwrap_or_default();
         match option {
             "-m" | "--comment" => {}
             "-p" => conditions.protocol = Some(value.to_lowercase()).filter(|name| name != "all"),
@@ -215,14 +216,18 @@ fn parse_match(words: &[&str], outer: &Match) -> Match {
             "-d" => {
                 conditions.destination = parse_network(value);
                 conditions.has_unparsed_condition |= conditions.destination.is_none();
+                conditions.ignores_new_traffic |=
+                    conditions.destination.is_some_and(|to| to.addr().is_loopback());
             }
+            // A new connection comes from a random port, so such a rule is meant for replies.
+            "--sport" | "--sports" => conditions.ignores_new_traffic = true,
             "-i" if value == "lo" => conditions.ignores_new_traffic = true,
             "-i" => conditions.interface = Some(value.to_owned()),
             "--state" | "--ctstate" => conditions.ignores_new_traffic |= !value.contains("NEW"),
             // A negated condition matches nearly everything, so ignore its option and value, and count it as unparsed.
             "!" => {
                 let _negated_option = words.next();
-                let _negated_value = words.next();
+                let _negated_value = words.next_if(is_value);
                 conditions.has_unparsed_condition = true;
             }
             _ => conditions.has_unparsed_condition = true,
@@ -294,6 +299,9 @@ mod tests {
             ("-i docker0", false),
             ("-s 10.0.0.9", false),
             ("-i lo", false),
+            ("-d 127.0.0.0/8", false),
+            ("-p tcp --sport 53", false),
+            ("-p tcp ! --syn --dport 22", false),
             ("-m conntrack --ctstate ESTABLISHED,RELATED", false),
             ("-s 10.42.0.0/16", false),
         ] {
