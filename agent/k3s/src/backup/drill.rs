@@ -21,12 +21,14 @@ use muster_sys::edge::{clock, fs};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::bolt::BoltError;
 use super::pack::{self, PackError, SNAPSHOT};
 use super::rehearsal::{Rehearsal, SENTINEL_ARGUMENT};
 use super::sandbox_flags::SandboxFlags;
 use super::sandbox_limits::{self, is_left_out};
 use super::sandbox_load::Load;
 use super::sandbox_lock::lock_sandbox;
+use super::snapshot::SnapshotError;
 use super::verify::verify_database;
 use super::{Finder, snapshot};
 use crate::config::place;
@@ -141,10 +143,7 @@ async fn verify_copy(finder: &Finder, id: &str, peers: &[SocketAddr]) -> Result<
     let key = finder.key.clone();
 
     let verify = move || {
-        let (about, manifest) = match pack::open(&file, &key, Some(scratch.path())) {
-            Err(PackError::Io(error)) => return Err(error.into()),
-            opened => opened.map_err(bad_backup)?,
-        };
+        let (about, manifest) = pack::open(&file, &key, Some(scratch.path())).map_err(blame_pack)?;
         verify_database(scratch.path(), &about, &manifest).map_err(bad_backup)?;
         Ok(manifest.objects.values().sum())
     };
@@ -362,6 +361,22 @@ fn bad_backup(cause: impl std::fmt::Display) -> SandboxFailure {
     SandboxFailure::Bad(format!("{cause:#}"))
 }
 
+/// An I/O error, such as a full disk, is this machine's fault. Any other is the backup's.
+fn blame_pack(error: PackError) -> SandboxFailure {
+    match error {
+        PackError::Io(_) => error.into(),
+        _ => bad_backup(error),
+    }
+}
+
+/// The same for the snapshot in a backup.
+fn blame_snapshot(error: SnapshotError) -> SandboxFailure {
+    match error {
+        SnapshotError::Io(_) | SnapshotError::Fs(_) | SnapshotError::Bolt(BoltError::Io(_)) => error.into(),
+        _ => bad_backup(error),
+    }
+}
+
 async fn prepare_and_run(
     settings: &Settings,
     backup: Option<Backup<'_>>,
@@ -512,7 +527,7 @@ fn unpack(
 ) -> Result<SandboxData, SandboxFailure> {
     let unpacked = sandbox.join("open");
     fs::create_directory(&unpacked, 0o700)?;
-    let (_, manifest) = pack::open(file, &finder.key, Some(&unpacked)).map_err(bad_backup)?;
+    let (_, manifest) = pack::open(file, &finder.key, Some(&unpacked)).map_err(blame_pack)?;
     let original = unpacked.join(SNAPSHOT);
     let original_bytes = snapshot::verify_checksum(&original).map_err(bad_backup)?;
 
@@ -529,7 +544,7 @@ fn unpack(
     let rekey = |entries| bootstrap::for_restore(entries, &[passwords], &history);
     let increment = snapshot::REVISION_INCREMENT;
     snapshot::write_with_raised_revision(&original, original_bytes, increment, &is_left_out, &rekey, to)
-        .map_err(bad_backup)?;
+        .map_err(blame_snapshot)?;
 
     let prepared_bytes = snapshot::verify_checksum(&prepared).map_err(bad_backup)?;
     let snapshot::Summary { objects, encryption, .. } =
@@ -765,4 +780,19 @@ async fn count_objects(sandbox: &Path) -> anyhow::Result<u64> {
         total += found;
     }
     Ok(total)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::ErrorKind;
+
+    use super::*;
+
+    #[test]
+    fn a_full_disk_does_not_make_a_backup_bad() {
+        let full = || std::io::Error::from(ErrorKind::StorageFull);
+        assert!(matches!(blame_pack(PackError::Io(full())), SandboxFailure::CannotTest(_)));
+        assert!(matches!(blame_snapshot(BoltError::Io(full()).into()), SandboxFailure::CannotTest(_)));
+        assert!(matches!(blame_snapshot(SnapshotError::Checksum), SandboxFailure::Bad(_)));
+    }
 }
