@@ -39,7 +39,7 @@ pub enum OrderKind {
 }
 
 /// Identifies an order by a key that is derived from its content. The files and annotations that hold orders have no
-/// field for an ID, because older versions of Muster read them, too.
+/// field for an ID.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OrderId {
     pub kind: OrderKind,
@@ -114,7 +114,7 @@ impl Receipt {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Cause {
-    /// The change is not safe now. [`Blocker::hazard`] names the state that forbids it, such as a pause.
+    /// The change is not safe now. `hazard` names the state that forbids it, such as `paused` or `budget`.
     Hazard,
     /// A machine has not received the request.
     Undelivered,
@@ -122,9 +122,9 @@ pub enum Cause {
     Silent,
     /// A machine waits for its turn, or cannot ask for it yet.
     Turn,
-    /// A machine must do something else first. [`Blocker::rule`] says what.
+    /// A machine must do something else first. `rule` says what.
     Machine,
-    /// A machine waits for an operator. [`Blocker::rule`] says why.
+    /// A machine waits for an operator. `rule` says why.
     Parked,
     /// The request was withdrawn or replaced, or has expired.
     Cancelled,
