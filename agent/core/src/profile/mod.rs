@@ -420,7 +420,4 @@ mod tests {
             assert_eq!(row.describe_change().is_empty(), row.describe_undo().is_empty(), "{}", row.name);
         }
     }
-
-    #[test]
-    fn a_misspelt_row_has_a_neighbour() {}
 }
