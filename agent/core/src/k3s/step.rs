@@ -175,12 +175,23 @@ pub fn may_roll_back(
     let etcd_accepts = etcd_minor_of(from)
         .is_some_and(|old| etcd_minor_of(to) == Some(old) || cluster_etcd_minor == Some(old));
     // While another server still runs the old release, the cluster's version cannot have risen.
-    etcd_accepts || other_servers_releases.any(|other| Release::parse(&other) <= Release::parse(from))
+    let is_not_newer = |other: Release| Some(other) <= Release::parse(from);
+    etcd_accepts || other_servers_releases.any(|other| Release::parse(&other).is_some_and(is_not_newer))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_server_with_an_unknown_release_does_not_allow_a_rollback_of_etcd() {
+        let is_allowed_beside = |other: &str| {
+            may_roll_back("v1.33.10+k3s1", "v1.34.3+k3s1", [other.to_owned()].into_iter(), None)
+        };
+        assert!(is_allowed_beside("v1.33.10+k3s1"));
+        assert!(!is_allowed_beside("v1.34.3+k3s1"));
+        assert!(!is_allowed_beside(""));
+    }
 
     #[test]
     fn an_upgrade_goes_one_minor_at_a_time_never_back_and_around_the_trap_of_etcd() {
