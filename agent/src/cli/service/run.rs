@@ -43,8 +43,8 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<u8> {
     runtime.shut_down(SHUTDOWN_TIMEOUT);
 
     if ending? == Ending::RestartInPlace {
-        // `replace_program` returns only if it fails.
-        tracing::warn!("Muster cannot restart in place, so it exits: {}", restart::replace_program());
+        let error = restart::replace_program();
+        tracing::warn!("Muster cannot restart in place, so it exits: {error}");
     }
     Ok(DONE)
 }
