@@ -38,7 +38,9 @@ pub async fn read_clock_sync() -> Known<ClockSync> {
 /// Parses the CSV line of `chronyc -c tracking`. `None` unless chrony has a time source.
 fn parse_tracking(line: &str) -> Option<ClockSync> {
     let fields: Vec<&str> = line.trim().split(',').collect();
-    let [_, _, _, _, offset, .., leap_status] = fields[..] else { return None };
+    let [_source_id, _source_name, _stratum, _measured_at, offset, .., leap_status] = fields[..] else {
+        return None;
+    };
     if leap_status == "Not synchronised" {
         return None;
     }

@@ -24,7 +24,9 @@ use crate::{FileState, HostError, JOURNAL_NAME, Reload, Scope, Tree};
 pub trait Machine: Send {
     /// The host's files, including `/proc` on a running host.
     fn tree(&self) -> &Tree;
+    /// Whether this is a running machine or a mounted image.
     fn scope(&self) -> Scope;
+    /// The text of the write-ahead log of changes to the host; `Absent` if there is no such file.
     fn journal(&self) -> Known<String>;
     /// Adds lines to the journal, synced or not.
     ///
@@ -55,6 +57,7 @@ pub trait Machine: Send {
     fn load_module(&mut self, name: &str) -> impl Future<Output = Result<(), HostError>> + Send;
     /// Unloads an unused module.
     fn unload_module(&mut self, name: &str) -> impl Future<Output = Result<(), HostError>> + Send;
+    /// Installs the named package with this package manager.
     fn install(&mut self, manager: Manager, name: &str)
     -> impl Future<Output = Result<(), HostError>> + Send;
     /// Removes a package, but not its dependencies.

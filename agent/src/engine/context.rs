@@ -105,6 +105,7 @@ impl Context<'_> {
 
 #[async_trait(?Send)]
 pub(super) trait PrepareForK3sStop {
+    /// Lets the other features' drivers act before k3s stops, for example to hand over the floating address.
     async fn prepare_for_k3s_stop(&self);
 }
 

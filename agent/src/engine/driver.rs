@@ -30,10 +30,13 @@ pub(crate) trait Driver: Sized + 'static {
     /// The files of operators' requests. The engine reports damaged ones, and deletes expired ones.
     const REQUESTS: &'static [RequestFile] = &[];
 
+    /// Creates the driver when Muster starts.
     async fn start(context: &Context<'_>, launch: &Launch<'_>) -> Self;
 
+    /// Gathers the facts that the feature decides on in this tick.
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Self::Feature;
 
+    /// Starts, stops or adjusts the driver's background readers to suit this tick's facts.
     fn update_sensors(&mut self, _seen: View<'_, Self::Feature>, _context: &Context<'_>) {}
 
     /// Performs one step. The loop waits for this call, so slow work belongs in [`Controls::start_job`].
@@ -73,6 +76,7 @@ pub(crate) trait Driver: Sized + 'static {
         false
     }
 
+    /// Called before Muster stops k3s or reboots, for example to hand over the floating address.
     async fn prepare_for_k3s_stop(&self) {}
 
     /// Called just before Muster stops. Sensors and jobs end by themselves.

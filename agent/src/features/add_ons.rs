@@ -147,7 +147,7 @@ impl Sensor for AddOnSensor {
     /// When the reading began, and what it found.
     type Reading = (Instant, Option<Arc<AddOnObjects>>);
 
-    /// Reads once. Unlike other sensors, it waits out the interval itself, so that a new `Pace` can cut it short.
+    /// Reads once. Unlike most sensors, it waits out the interval itself, so that a new `Pace` can cut it short.
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
         let began_at = clock::now();
         let pace = *self.pace.borrow_and_update();

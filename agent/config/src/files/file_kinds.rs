@@ -22,7 +22,9 @@ const TOKEN_FILES: [&str; 2] = ["muster-server-token", "muster-agent-token"];
 
 /// The directories of a machine that decide where its files are.
 pub trait Directories {
+    /// The directory that stands for `/`.
     fn root(&self) -> &Path;
+    /// k3s's data directory.
     fn k3s_data(&self) -> &Path;
 }
 

@@ -110,7 +110,7 @@ impl Core for Observed {
         Observed::find_join_server(self, self.record.certificate.as_ref()?)
     }
 
-    fn find_held_drain(&self, name: &str) -> Option<&HeldDrain> {
+    fn find_blocked_drain(&self, name: &str) -> Option<&HeldDrain> {
         self.heal.held_drains.get(name)
     }
 
@@ -126,7 +126,7 @@ impl Core for Observed {
         admission::find_admission_hold(self, operation)
     }
 
-    fn waits_to_ask(&self, operation: Operation) -> Option<Cow<'static, str>> {
+    fn reason_to_delay_turn_request(&self, operation: Operation) -> Option<Cow<'static, str>> {
         admission::find_wait_before_turn_request(self, operation)
     }
 
@@ -154,7 +154,7 @@ impl Core for Observed {
         hand_over::list_staying_servers(self).next().is_some()
     }
 
-    fn objects_to_end(&self) -> bool {
+    fn refuses_termination(&self) -> bool {
         group::find_objection(self).is_some()
     }
 }

@@ -8,7 +8,7 @@ use super::observed::Observed;
 use super::plan::{Plan, STEADY_TICK, commits, waits};
 use crate::config::Settings;
 use crate::feature::View;
-use crate::gossip::{Claim, Role};
+use crate::gossip::{Claim, Peer, Role};
 use crate::ledger::Record;
 use crate::types::{Phase, Rule, Why};
 
@@ -40,15 +40,12 @@ pub(super) fn plan_parking_for_retired_token(seen: &Observed, settings: &Setting
     if record.certificate.is_some() {
         return None;
     }
-    let member_reports_live_server = seen.peers.is_token_retired && seen.peers.orphaned_reporter.is_none();
-    if alone::is_restorer(seen) && !member_reports_live_server {
+    if alone::is_restorer(seen) && !member_reports_live_server(seen) {
         return None;
     }
-    // A peer's claim may say that its token is retired. Servers also relay the claims of machines with other tokens,
-    // so that counts only if the peer has this machine's token.
-    let shares_token = |claim: &Claim| claim.token.uses.as_ref().is_none_or(|id| *id == settings.token_id());
+
     let is_reported =
-        seen.peers.is_token_retired || seen.live().any(|claim| claim.token.retired && shares_token(claim));
+        seen.peers.is_token_retired || seen.live().any(|claim| reports_our_token_as_retired(claim, settings));
     let is_saved = record.retired_token.as_ref().is_some_and(|saved| *saved == settings.token_id());
     if !is_reported && !is_saved {
         return None;
@@ -60,6 +57,29 @@ pub(super) fn plan_parking_for_retired_token(seen: &Observed, settings: &Setting
     }
     let next = Record { retired_token: Some(settings.token_id()), ..Record::clone(record) };
     Some(commits(Phase::Parked, why, next))
+}
+
+/// Whether a member that refuses this machine's retired token also says that it knows a live server.
+fn member_reports_live_server(seen: &Observed) -> bool {
+    if !seen.peers.is_token_retired {
+        // No member has refused the token, so there is no report at all.
+        return false;
+    }
+    // Gossip sets `orphaned_reporter` exactly if none of the refusing members knows a live server.
+    seen.peers.orphaned_reporter.is_none()
+}
+
+/// Whether a peer says that its own token is retired, and that token may be the one that this machine has.
+fn reports_our_token_as_retired(claim: &Claim, settings: &Settings) -> bool {
+    if !claim.token.retired {
+        return false;
+    }
+    match &claim.token.uses {
+        // Servers also relay the claims of machines with other tokens, so the IDs must be compared.
+        Some(token_id) => *token_id == settings.token_id(),
+        // Without an ID, nothing shows that the peer has another token. Ignoring it would risk a second cluster.
+        None => true,
+    }
 }
 
 /// Whether this machine has no cluster, and knows that its token is retired.
@@ -78,23 +98,25 @@ pub(super) fn warn_of_retired_token(seen: &Observed) -> Option<Why> {
 /// Whether this server serves and a majority of servers use its token. The majority keeps a single machine that
 /// got another token by mistake from retiring the right one.
 pub fn is_token_used_by_most_servers(seen: View<'_>, settings: &Settings) -> bool {
-    // A server that gossips with this one has the same token.
-    let live = seen
-        .peers
-        .peers
-        .values()
-        .filter(|peer| peer.live && !peer.is_polling && peer.claim.role == Role::Server);
-    let gossiping_servers: BTreeSet<&str> =
-        live.map(|peer| &*peer.claim.name).chain([&*seen.node.name]).collect();
+    let other_servers = seen.peers.peers.values().filter(|peer| is_server_with_our_token(peer));
+    let server_names: BTreeSet<&str> =
+        other_servers.map(|peer| &*peer.claim.name).chain([&*seen.node.name]).collect();
     let voters = &seen.record.voters;
     // An external database has no list of voters.
     let is_majority = match voters.len() {
-        0 => gossiping_servers.len() * 2 > settings.servers,
+        0 => server_names.len() * 2 > settings.servers,
         voter_count => {
-            voters.keys().filter(|name| gossiping_servers.contains(name.as_str())).count() * 2 > voter_count
+            voters.keys().filter(|name| server_names.contains(name.as_str())).count() * 2 > voter_count
         }
     };
     seen.core.serves() && is_majority
+}
+
+/// Whether `peer` is a live server that provably has this machine's token. Gossip proves that, because it needs the
+/// same token on both sides. Polling does not, because machines with other tokens, such as workers, poll too.
+fn is_server_with_our_token(peer: &Peer) -> bool {
+    let gossips_with_us = peer.live && !peer.is_polling;
+    gossips_with_us && peer.claim.role == Role::Server
 }
 
 #[cfg(test)]

@@ -45,7 +45,9 @@ pub enum DrainFor {
 /// The cluster operations that remedies use, one call each.
 #[expect(async_fn_in_trait, reason = "both implementations are ours and run on one task")]
 pub trait ClusterOps {
+    /// Reads the Node with this name afresh from the API.
     async fn node(&mut self, name: &str) -> Known<NodeSeen>;
+    /// Reads etcd's member list afresh.
     async fn members(&mut self) -> Known<Vec<EtcdMember>>;
     /// Removes a member from etcd. With an external database, it takes the servers' label from this Node,
     /// unless that has been replaced.

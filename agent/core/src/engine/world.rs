@@ -19,8 +19,9 @@ pub trait World {
     /// Saves the facts for the gate and for Muster's next start, deletes
     /// expired requests, and starts or stops the background tasks. The next tick retries any failure.
     fn do_housekeeping(&mut self, _seen: &Observed) {}
-    /// The ages of this machine's reasons. They are only displayed.
+    /// The record of how long each reason for waiting has applied to this machine, which is only displayed.
     fn waits(&mut self) -> &mut Waits;
+    /// The record of the attempts at steps, and of the background jobs that have ended.
     fn retries(&mut self) -> &mut Retries;
 
     /// Reads the fresh facts for a step's preconditions (its guard). An unknown answer makes the guard refuse.
@@ -37,6 +38,7 @@ pub trait World {
     async fn publish(&mut self, claim: Claim);
     /// Does one step. Its entry in the decision log comes first.
     async fn perform(&mut self, act: Admitted<Act>, seen: &Observed) -> Outcome;
+    /// Shows this tick's result in the status, and answers the autoscaling group if it waits for this machine.
     async fn report(&mut self, seen: &Observed, report: &Report);
     /// Switches between gossip and polling. It comes last, because it changes the view that acts read.
     fn set_gossip(&mut self, _gossips: bool) {}

@@ -15,6 +15,7 @@ use crate::types::Rule;
 
 /// A change that a feature makes. It may be repeated without harm, and holds no secret.
 pub trait Step: Debug + Clone + PartialEq + Send + Sync + 'static {
+    /// Says how this step is admitted, guarded, logged and retried.
     fn declare(&self) -> Declaration;
 
     /// Whether two steps count as one job: they never run at the same time, and share their backoff.

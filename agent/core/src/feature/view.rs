@@ -1,5 +1,6 @@
 //! The read-only view that a feature decides on. The healer is the one server that repairs the cluster. A hazard is
 //! a condition that blocks an operation. A recovery rebuilds etcd from one server after a lost quorum.
+//! A claim is what a machine gossips about itself.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -25,7 +26,7 @@ pub struct View<'a, F = ()> {
     pub record: &'a Record,
     pub peers: &'a PeerView,
     pub k3s: &'a K3sSeen,
-    /// The release and the settings that k3s runs with, and how well.
+    /// The facts that can make a planned restart of k3s due here, such as changed settings or expiring certificates.
     pub restart: &'a RestartSeen,
     /// What the features report about this machine, such as whether pods run.
     pub condition: &'a Condition,
@@ -42,49 +43,72 @@ impl<F: Clone> Copy for View<'_, F> {}
 /// Questions that the core answers for its own rules, too, so that no feature needs a second implementation.
 pub trait Core {
     // This machine.
+    /// Whether this machine is a server of the cluster that is a voting member and whose API is ready.
     fn serves(&self) -> bool;
+    /// Whether this machine's Node is Ready and, for the server role, it also votes and its API is ready.
     fn is_ready(&self, role: Role) -> bool;
+    /// Whether the k3s service of this role is known to be active or starting.
     fn runs(&self, role: Role) -> bool;
+    /// Whether the k3s service of this role is known to be inactive or failed. This is not `!runs`: both are false
+    /// while the service's state is unknown, for example.
     fn is_stopped(&self, role: Role) -> bool;
+    /// Whether this machine holds the healer's Lease.
     fn is_healer(&self) -> bool;
     /// How long this Muster has run.
     fn running_for(&self) -> Duration;
     fn zone<'a>(&'a self, settings: &'a Settings) -> &'a str;
-    /// The order that the healer has written on this machine's Node. Unknown without a Node.
+    /// The order that the healer has written on this machine's Node: `Absent` if there is none, and `Unknown` if the
+    /// Node was not found.
     fn order(&self) -> Known<Order>;
     /// Describes this machine's firewall, unless it is known to let k3s through.
     fn describe_firewall(&self) -> Option<Why>;
+    /// This machine's values of the settings that every machine of a cluster must share, with their hash.
     fn parameters(&self) -> &HashedParameters;
 
     // The cluster.
     fn datastore(&self) -> Datastore;
+    /// The members that the local etcd lists; empty if there is no list.
     fn members(&self) -> &[MemberSeen];
+    /// Whether the cluster lists the machine `id` as a voting member; `None` if that is unknown.
     fn is_voter(&self, id: &NodeId) -> Option<bool>;
     /// Whether a peer and this machine agree on the latest recovery.
     fn knows_current_recovery(&self, claim: &Claim) -> bool;
+    /// How long the peer that published this claim has been silent; zero if it is not.
     fn silent_for(&self, claim: &Claim) -> Duration;
     /// A server that can admit a newcomer.
     fn find_join_server(&self) -> Option<&Claim>;
-    fn find_held_drain(&self, name: &str) -> Option<&HeldDrain>;
+    /// The drain of the named Node that was given up because pods stayed; `None` if none is recorded.
+    fn find_blocked_drain(&self, name: &str) -> Option<&HeldDrain>;
 
     // Admission: whether an operation may begin despite the current hazards.
+    /// Whether a pause of the cluster is in force (`muster resume` ends it).
     fn is_paused(&self) -> bool;
+    /// Whether this hazard is present: `Yes` with the reason, `Absent` if it is not, `Unknown` if that cannot be read.
     fn hazard(&self, hazard: Hazard) -> Known<Why>;
-    /// The reason why an operation waits. `None` if it is admitted.
+    /// Text for the operator that says what this operation must wait for; `None` if it may begin now.
     fn waits(&self, operation: Operation) -> Option<Cow<'static, str>>;
-    /// The reason why an operation waits before it asks for its turn.
-    fn waits_to_ask(&self, operation: Operation) -> Option<Cow<'static, str>>;
+    /// Text that says what this operation must wait for before it requests its turn to restart; `None` if it may
+    /// request it now. Unlike `waits`, it ignores `Hazard::Unhealthy`, so a request stands while another machine
+    /// restarts.
+    fn reason_to_delay_turn_request(&self, operation: Operation) -> Option<Cow<'static, str>>;
+    /// Permits a new revision of the cluster's settings, or says which hazard forbids it. `overrides_pause` is whether
+    /// the operator has ordered the revision in spite of a pause.
     fn admit_revision(&self, overrides_pause: bool) -> Result<Admitted<to::ChangeSettings>, Refusal>;
 
     // This machine's departure.
+    /// How long ago this machine began to depart; zero if it has not.
     fn departing_for(&self) -> Duration;
     /// Whether this machine is going down without an operator's order, after a cloud's notice or at a power-off.
     fn is_unattended(&self) -> bool;
+    /// Whether this machine will be terminated so soon that it must leave without a replacement and without a drain.
     fn is_short_of_time(&self) -> bool;
+    /// Whether this machine, after a cloud's termination notice, can still wait for its pods to move within their
+    /// disruption budgets.
     fn can_wait_for_pods(&self) -> bool;
+    /// Whether another live server of this cluster votes, has a ready API, and is not departing.
     fn has_staying_server(&self) -> bool;
     /// Whether this machine refuses to be terminated, so that its autoscaling group may keep it.
-    fn objects_to_end(&self) -> bool;
+    fn refuses_termination(&self) -> bool;
 }
 
 impl<'a, F> View<'a, F> {

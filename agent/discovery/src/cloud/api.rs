@@ -243,6 +243,7 @@ pub(super) fn too_many_pages(what: &str) -> Failure {
 pub(super) trait InstanceApi: Send {
     /// This machine's instance, from the metadata service.
     async fn identify(&mut self, api: &Api) -> Result<Instance, Failure>;
+    /// Asks the cloud whether the instance with this ID exists, is terminated, or is not listed.
     async fn look_up(&mut self, api: &Api, id: &str) -> Result<InstanceStatus, Failure>;
 }
 

@@ -68,7 +68,7 @@ pub(super) fn is_due(seen: View<'_, Backups>) -> bool {
     let is_last_server = seen.record.voters.keys().eq([&seen.node.name]);
     // A server that asks its scaling group to keep it makes no final backup. That would leave it alive with k3s
     // stopped, and no machine could take its place.
-    is_last_server && is_ending_server(seen) && !seen.core.objects_to_end()
+    is_last_server && is_ending_server(seen) && !seen.core.refuses_termination()
 }
 
 /// Whether this is a server that ends, and has current etcd data and a store to save it in.

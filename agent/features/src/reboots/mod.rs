@@ -182,7 +182,7 @@ fn find_objection(seen: View<'_, Reboots>, role: Role) -> Option<Cow<'static, st
     if seen.restart.release.is_binary_replaced {
         return Some("waits for the upgrade of k3s: a reboot would start the new release too early".into());
     }
-    seen.core.waits_to_ask(Operation::Reboot)
+    seen.core.reason_to_delay_turn_request(Operation::Reboot)
 }
 
 /// Why the daily limit forbids another reboot. An unreadable list forbids it too, because it may be full.
@@ -299,7 +299,7 @@ fn explain_blocked_drain(seen: View<'_, Reboots>, name: &str) -> Option<Why> {
     if is_forced(seen, name) {
         return None;
     }
-    let blocked_drain = seen.core.find_held_drain(name)?;
+    let blocked_drain = seen.core.find_blocked_drain(name)?;
     let retry_in = blocked_drain.time_until_retry(seen.now)?;
     // Rounded up to a multiple of five.
     let minutes = retry_in.as_secs().div_ceil(5 * 60) * 5;

@@ -47,10 +47,13 @@ pub struct Applied {
 pub trait RevisionStore {
     type Error;
 
+    /// Replaces this machine's saved copy of the cluster's settings; `None` deletes it.
     fn save(&mut self, copy: Option<&Revisions>) -> Result<(), Self::Error>;
     /// Whether the saved copy is there and can be read.
     fn is_saved(&self) -> bool;
+    /// Saves this machine's progress with the last change, so that it survives a restart.
     fn save_applied(&mut self, applied: &Applied) -> Result<(), Self::Error>;
+    /// Writes to disk those files of the revision that apply to this machine.
     fn place_files(&mut self, revision: &Revision) -> Result<(), Self::Error>;
     /// Why this machine cannot use these settings. A proposal is also refused if it would add a warning.
     fn objection(&self, revision: &Revision, is_proposal: bool) -> Option<String>;

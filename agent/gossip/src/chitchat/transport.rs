@@ -558,8 +558,10 @@ const COMPRESSED_BLOCK: u8 = 1;
 
 fn has_too_many_members(bytes: &[u8]) -> bool {
     // These two types continue with the number of members in their digest.
-    let [_, _, _, SYN | SYN_ACK, low, high, ..] = *bytes else { return false };
-    u16::from_le_bytes([low, high]) > MAX_GOSSIP_MEMBERS
+    let [_magic_low, _magic_high, _version, SYN | SYN_ACK, count_low, count_high, ..] = *bytes else {
+        return false;
+    };
+    u16::from_le_bytes([count_low, count_high]) > MAX_GOSSIP_MEMBERS
 }
 
 /// Counts the compressed blocks of a message without unpacking any; `None` if the message is truncated.

@@ -80,7 +80,7 @@ struct Match {
     source: Option<IpNet>,
     destination: Option<IpNet>,
     interface: Option<String>,
-    /// Whether it matches only the loopback interface, or only connections that already exist.
+    /// Whether it matches only loopback traffic, or only packets of connections that already exist.
     ignores_new_traffic: bool,
     has_unparsed_condition: bool,
 }

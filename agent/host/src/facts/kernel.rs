@@ -100,9 +100,9 @@ pub fn parse_proc_cgroups(text: &str) -> BTreeSet<String> {
     text.lines()
         .filter(|line| !line.starts_with('#'))
         .filter_map(|line| {
-            // The columns are name, hierarchy, number of cgroups and enabled.
             let fields: Vec<&str> = line.split_whitespace().collect();
-            (fields.len() == 4 && fields[3] == "1").then(|| fields[0].to_owned())
+            let [name, _hierarchy, _cgroup_count, enabled] = fields[..] else { return None };
+            (enabled == "1").then(|| name.to_owned())
         })
         .collect()
 }

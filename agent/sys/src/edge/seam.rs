@@ -12,6 +12,7 @@ use std::time::Duration;
 
 pub trait Seam: Send + Sync {
     fn since_boot(&self) -> Duration;
+    /// The wall clock, in milliseconds since the Unix epoch.
     fn wall_milliseconds(&self) -> i64;
     /// The directory that takes the place of `/`.
     fn root(&self) -> PathBuf;
@@ -19,6 +20,7 @@ pub trait Seam: Send + Sync {
     fn admit_change(&self, verb: &str, path: &Path) -> io::Result<()>;
     /// Returns the command's standard output.
     fn run_command(&self, line: &str) -> io::Result<String>;
+    /// Answers an HTTP request in place of the network.
     fn answer(&self, request: &http::Request<Vec<u8>>) -> io::Result<http::Response<Vec<u8>>>;
 }
 

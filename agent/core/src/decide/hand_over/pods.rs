@@ -15,7 +15,7 @@ use crate::types::{Rule, Why};
 
 /// After this time, pods that cannot move need a person. Until then, their replicas may just be starting.
 const OPERATOR_ALERT_DELAY: Duration = Duration::from_secs(600);
-/// A server whose successor has not come begins to move its pods when this time is left.
+/// A machine that waits for its pods, server or agent, begins its drain at the latest when this much time is left.
 const DRAIN_RESERVE: Duration = Duration::from_secs(600);
 /// How long an agent waits for an API that does not answer. By then, Kubernetes has evicted its pods anyway.
 const API_TIMEOUT: Duration = Duration::from_secs(600);
@@ -60,20 +60,22 @@ pub(in crate::decide) fn find_reason_to_wait(seen: &Observed) -> Option<Why> {
         return None;
     }
 
-    let consequence = format!("it waits for up to {}", describe_time_left(seen));
-    // `find_blocked_pods` covers only data that is certainly here. Data that may be here is a reason to wait, too.
-    find_blocked_pods(seen)
-        .or_else(|| features::object_to_termination(seen, &consequence).map(Objection::into_why))
+    // The reasons in order of priority: data that is certainly here, a stuck drain, data that only may be here.
+    match find_data_objection(seen) {
+        Some(Objection::HasData(why)) => Some(why),
+        Some(Objection::MayHaveData(why)) => Some(explain_stuck_drain(seen).unwrap_or(why)),
+        None => explain_stuck_drain(seen),
+    }
 }
 
-/// Why pods cannot move: this machine has the only copy of their data, no API answers, or the drain is blocked.
-fn find_blocked_pods(seen: &Observed) -> Option<Why> {
-    let time_left_text = describe_time_left(seen);
-    let consequence = format!("it waits for up to {time_left_text}");
-    if let Some(Objection::HasData(why)) = features::object_to_termination(seen, &consequence) {
-        return Some(why);
-    }
+/// A feature's objection that this machine has, or may have, the only copy of some data.
+fn find_data_objection(seen: &Observed) -> Option<Objection> {
+    let consequence = format!("it waits for up to {}", describe_time_left(seen));
+    features::object_to_termination(seen, &consequence)
+}
 
+/// Why the drain makes no progress: no API answers, or pods block it.
+fn explain_stuck_drain(seen: &Observed) -> Option<Why> {
     let awaits_api = seen.heal.since.own_node_unreadable.is_some_and(|since| seen.age(since) < API_TIMEOUT);
     let is_drained = seen.heal.drained.as_ref() == Some(&seen.node.name);
     if awaits_api && !seen.record.is_member_server() && !is_drained {
@@ -82,6 +84,7 @@ fn find_blocked_pods(seen: &Observed) -> Option<Why> {
     }
 
     let cause = &seen.heal.held_drains.get(&seen.node.name)?.cause;
+    let time_left_text = describe_time_left(seen);
     if seen.age(seen.heal.since.departure.began_at) < OPERATOR_ALERT_DELAY {
         return Some(Why::new(
             Rule::LeavingWaits,
@@ -97,28 +100,48 @@ fn find_blocked_pods(seen: &Observed) -> Option<Why> {
     Some(Why::new(Rule::LeaveRefused, cause.clone(), next))
 }
 
-/// Drains a machine that waits to leave, and retries while pods block the drain. A server with a deadline begins
-/// before its successor votes, because no time may be left afterwards.
+/// Drains a machine that waits to leave, and retries while pods block the drain.
 pub(in crate::decide) fn drain_while_waiting(seen: &Observed, plan: &mut Plan) {
     let Some(leave) = &seen.heal.requests.leave else { return };
     plan.wake = plan.wake.min(WAITING_TICK);
 
     let name = &seen.node.name;
     let has_begun = seen.heal.draining.is_some() || seen.heal.drained.as_ref() == Some(name);
+    // The drain goes through the API and needs this machine's Node. Any known value of the Node's readiness, even
+    // `false`, shows that the API answers and that the Node exists.
     let is_own_node_readable = seen.k3s.ready.yes().is_some();
     if has_begun || !is_unattended(seen) || !is_own_node_readable {
         return;
     }
 
-    let is_server_with_deadline =
-        seen.record.is_member_server() && seen.heal.since.departure.deadline.is_some();
-    let time_left = seen.heal.since.departure.time_left(seen.now);
-    let is_late = can_wait(seen) && time_left.is_some_and(|left| left <= DRAIN_RESERVE);
-    let has_blocked_pods = can_wait(seen) && find_blocked_pods(seen).is_some();
-    let must_drain_early = is_server_with_deadline && has_other_possible_server(seen);
-    if must_drain_early || is_late || has_blocked_pods {
+    if should_drain_now(seen) {
         let why =
             Why::new(Rule::Leaving, format!("this machine leaves: {}", leave.reason), "its pods move away");
         plan.acts.push(Act::Heal { remedy: Remedy::DrainSelf { name: name.clone() }, why });
     }
+}
+
+/// Whether the drain begins, or is retried, while this machine still waits to leave.
+fn should_drain_now(seen: &Observed) -> bool {
+    let departure = &seen.heal.since.departure;
+
+    // A server with a deadline begins before its successor votes, because no time may be left afterwards.
+    let is_server_with_deadline = seen.record.is_member_server() && departure.deadline.is_some();
+    if is_server_with_deadline && has_other_possible_server(seen) {
+        return true;
+    }
+
+    // The other two triggers apply only to a machine that can wait for its pods.
+    if !can_wait(seen) {
+        return false;
+    }
+
+    // The deadline is near, and the pods need the remaining time to move.
+    if departure.time_left(seen.now).is_some_and(|left| left <= DRAIN_RESERVE) {
+        return true;
+    }
+
+    // Some pods cannot move yet. The drain moves the others meanwhile, and finds out when the block has ended.
+    let has_only_copy_of_data = matches!(find_data_objection(seen), Some(Objection::HasData(_)));
+    has_only_copy_of_data || explain_stuck_drain(seen).is_some()
 }

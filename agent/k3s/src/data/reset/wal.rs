@@ -15,8 +15,7 @@ use muster_sys::edge::protobuf::{Field, take_field};
 
 /// Longest record that is read; etcd's own bound on a request is far below it.
 const MAX_RECORD_BYTES: u64 = 256 << 20;
-// The kinds of record. `STATE` is Raft's hard state. Their numeric protobuf fields, from number 1 on, are:
-// METADATA: member id; ENTRY: type, term, index; STATE: term, vote, commit index; SNAPSHOT: index, term.
+// The kinds of record, as etcd numbers them.
 const METADATA: u64 = 1;
 const ENTRY: u64 = 2;
 const STATE: u64 = 3;
@@ -27,8 +26,55 @@ const MEMBERSHIP_CHANGE: u64 = 1;
 const VOTER_ADDED: u64 = 0;
 const ADDRESS_UPDATED: u64 = 2;
 
+/// A record of the log, with the fields that are needed here.
+#[derive(Clone, Copy)]
+enum Record<'a> {
+    Metadata { member_id: u64 },
+    Entry { entry_type: u64, term: u64, index: u64, data: &'a [u8] },
+    HardState { commit_index: u64 },
+    Snapshot { index: u64, term: u64, conf_state: &'a [u8] },
+}
+
+impl<'a> Record<'a> {
+    /// Returns `None` for a malformed message, or for another kind of record.
+    fn decode(kind: u64, message: &'a [u8]) -> Option<Self> {
+        let fields = decode_fields(message)?;
+        match kind {
+            METADATA => Some(Self::Metadata { member_id: fields.number(1) }),
+            ENTRY => Some(Self::Entry {
+                entry_type: fields.number(1),
+                term: fields.number(2),
+                index: fields.number(3),
+                data: fields.bytes,
+            }),
+            STATE => Some(Self::HardState { commit_index: fields.number(3) }),
+            SNAPSHOT => Some(Self::Snapshot {
+                index: fields.number(1),
+                term: fields.number(2),
+                conf_state: fields.bytes,
+            }),
+            _ => None,
+        }
+    }
+}
+
+/// Raft's `ConfChange`: the data of an entry of the type `MEMBERSHIP_CHANGE`.
+struct MembershipChange {
+    kind: u64,
+    member_id: u64,
+}
+
+impl MembershipChange {
+    fn decode(message: &[u8]) -> Option<Self> {
+        let fields = decode_fields(message)?;
+        Some(Self { kind: fields.number(2), member_id: fields.number(3) })
+    }
+}
+
 /// The term and index of the last entry in the log in `directory`.
 pub fn read_log_end(directory: &Path) -> Known<LogEnd> {
+    // The names are not needed here. This returns `Absent` for a missing directory, and `Unknown` for an unreadable
+    // one. The code below would take a missing directory for an empty log.
     try_yes!(list_wal_files(directory));
     let end = last_entry(directory).map_err(|error| error.to_string());
     let end = end.and_then(|end| end.ok_or_else(|| "it has no complete entry".to_owned()));
@@ -52,7 +98,7 @@ pub fn read_member_id(directory: &Path) -> std::io::Result<Option<u64>> {
     let Some(last) = list_files_or_fail(directory)?.pop() else { return Ok(None) };
     let mut membership = Membership::default();
     let beginning = File::open(directory.join(last))?.take(4096);
-    for_each_record(beginning, |kind, bytes| membership.apply(kind, bytes))?;
+    for_each_record(beginning, |record| membership.apply(record))?;
     Ok(Some(membership.member_id).filter(|id| *id != 0))
 }
 
@@ -60,35 +106,33 @@ pub fn read_member_id(directory: &Path) -> std::io::Result<Option<u64>> {
 pub fn find_last_gap_end(directory: &Path) -> std::io::Result<u64> {
     let mut gap_end = 0;
     let mut last_index = 0;
-    for_each_record_in_log(directory, |kind, bytes| {
-        let Some(Fields { numbers, .. }) = decode_fields(bytes) else { return };
-        match (kind, numbers) {
-            (ENTRY, [_, _, _, entry_index, _]) => {
-                let previous_index = entry_index.saturating_sub(1);
-                if previous_index > last_index {
-                    gap_end = previous_index;
-                }
-                last_index = entry_index;
+    for_each_record_in_log(directory, |record| match record {
+        Record::Entry { index, .. } => {
+            let previous_index = index.saturating_sub(1);
+            if previous_index > last_index {
+                gap_end = previous_index;
             }
-            // A snapshot beyond the last entry stands for entries that the log never had.
-            (SNAPSHOT, [_, snapshot_index, ..]) if snapshot_index > last_index => {
-                gap_end = snapshot_index;
-                last_index = snapshot_index;
-            }
-            _ => {}
+            last_index = index;
         }
+        // A snapshot beyond the last entry stands for entries that the log never had.
+        Record::Snapshot { index, .. } if index > last_index => {
+            gap_end = index;
+            last_index = index;
+        }
+        _ => {}
     })?;
     Ok(gap_end)
 }
 
 /// Whether the content of a `.snap` file has its checksum (`server/etcdserver/api/snap/snapshotter.go`).
 pub fn is_intact_snapshot(content: &[u8]) -> bool {
-    decode_fields(content).is_some_and(|Fields { numbers, bytes }| {
-        !bytes.is_empty() && numbers[1] == u64::from(crc32c(0, bytes))
-    })
+    let Some(fields) = decode_fields(content) else { return false };
+    let recorded_sum = fields.number(1);
+    let data = fields.bytes;
+    !data.is_empty() && recorded_sum == u64::from(crc32c(0, data))
 }
 
-fn for_each_record_in_log(directory: &Path, mut each: impl FnMut(u64, &[u8])) -> std::io::Result<()> {
+fn for_each_record_in_log(directory: &Path, mut each: impl FnMut(Record<'_>)) -> std::io::Result<()> {
     list_files_or_fail(directory)?.iter().try_for_each(|name| {
         for_each_record(BufReader::with_capacity(1 << 20, File::open(directory.join(name))?), &mut each)
     })
@@ -105,14 +149,11 @@ fn list_wal_files(directory: &Path) -> Known<Vec<String>> {
 
 fn last_entry_of_file(file: impl Read) -> std::io::Result<Option<LogEnd>> {
     let mut end = None;
-    for_each_record(file, |kind, bytes| {
-        let Some(Fields { numbers, .. }) = decode_fields(bytes) else { return };
-        match (kind, numbers) {
-            (ENTRY, [_, _, term, index, _]) => end = Some(LogEnd { term, index }),
-            // A snapshot from the leader replaces everything before it.
-            (SNAPSHOT, [_, index, term, ..]) => end = end.max(Some(LogEnd { term, index })),
-            _ => {}
-        }
+    for_each_record(file, |record| match record {
+        Record::Entry { term, index, .. } => end = Some(LogEnd { term, index }),
+        // A snapshot from the leader replaces everything before it.
+        Record::Snapshot { term, index, .. } => end = end.max(Some(LogEnd { term, index })),
+        _ => {}
     })?;
     Ok(end)
 }
@@ -120,9 +161,10 @@ fn last_entry_of_file(file: impl Read) -> std::io::Result<Option<LogEnd>> {
 /// Whether the member that wrote this log is a voter, according to the entries that it knows are committed.
 /// etcd's reset needs a voter: with a learner's log it fails with "removed all voters".
 pub fn is_voter(directory: &Path) -> Known<bool> {
+    // The names are not needed here. This keeps a missing directory `Absent`, instead of "not a voter".
     try_yes!(list_wal_files(directory));
     let mut membership = Membership::default();
-    let read = for_each_record_in_log(directory, |kind, bytes| membership.apply(kind, bytes));
+    let read = for_each_record_in_log(directory, |record| membership.apply(record));
     Known::of_result(directory.display().to_string(), read.map(|()| membership.is_voter()))
 }
 
@@ -136,28 +178,27 @@ struct Membership {
 }
 
 impl Membership {
-    /// Applies one record. The meaning of its protobuf fields depends on its kind.
-    fn apply(&mut self, kind: u64, bytes: &[u8]) {
-        let Some(Fields { numbers, bytes }) = decode_fields(bytes) else { return };
-        match (kind, numbers) {
-            (METADATA, [_, member_id, ..]) => self.member_id = member_id,
-            (STATE, [_, _, _, commit_index, _]) => self.commit_index = commit_index,
-            (SNAPSHOT, [_, index, ..]) if index > 0 => {
+    fn apply(&mut self, record: Record<'_>) {
+        match record {
+            Record::Metadata { member_id } => self.member_id = member_id,
+            Record::HardState { commit_index } => self.commit_index = commit_index,
+            Record::Snapshot { index, conf_state, .. } if index > 0 => {
                 self.commit_index = self.commit_index.max(index);
-                self.changes = vec![(index, list_voter_ids(bytes).contains(&self.member_id))];
+                self.changes = vec![(index, list_voter_ids(conf_state).contains(&self.member_id))];
             }
-            (ENTRY, [_, entry_type, _, index, _]) => {
+            // A new log begins with an empty snapshot record at index 0.
+            Record::Snapshot { .. } => {}
+            Record::Entry { entry_type, index, data, .. } => {
                 // A later leader overwrites uncommitted entries.
                 self.changes.retain(|(at, _)| *at < index);
                 if entry_type == MEMBERSHIP_CHANGE
-                    && let Some(Fields { numbers: [_, _, change, member, _], .. }) = decode_fields(bytes)
-                    && member == self.member_id
-                    && change != ADDRESS_UPDATED
+                    && let Some(change) = MembershipChange::decode(data)
+                    && change.member_id == self.member_id
+                    && change.kind != ADDRESS_UPDATED
                 {
-                    self.changes.push((index, change == VOTER_ADDED));
+                    self.changes.push((index, change.kind == VOTER_ADDED));
                 }
             }
-            _ => {}
         }
     }
 
@@ -175,23 +216,27 @@ fn list_voter_ids(mut state: &[u8]) -> Vec<u64> {
     found
 }
 
-/// Calls `each` with the kind and the data of every record of one file, up to the first incomplete record.
-fn for_each_record(mut file: impl Read, mut each: impl FnMut(u64, &[u8])) -> std::io::Result<()> {
+/// Calls `each` with every record of one file that can be decoded, up to the first incomplete record.
+fn for_each_record(mut file: impl Read, mut each: impl FnMut(Record<'_>)) -> std::io::Result<()> {
     let mut sum = 0;
-    while let Some(record) = read_frame(&mut file)? {
-        let Some(Fields { numbers: [_, kind, recorded_sum, ..], bytes }) = decode_fields(&record) else {
-            break;
-        };
+    while let Some(frame) = read_frame(&mut file)? {
+        let Some(envelope) = decode_fields(&frame) else { break };
+        let kind = envelope.number(1);
+        let recorded_sum = envelope.number(2);
+        let message = envelope.bytes;
+
         if kind == CHECKSUM {
             // This record carries the running checksum over from the previous file.
             sum = recorded_sum;
             continue;
         }
-        sum = u64::from(crc32c(sum as u32, bytes));
+        sum = u64::from(crc32c(sum as u32, message));
         if sum != recorded_sum {
             break;
         }
-        each(kind, bytes);
+        if let Some(record) = Record::decode(kind, message) {
+            each(record);
+        }
     }
     Ok(())
 }
@@ -216,10 +261,19 @@ fn read_frame(file: &mut impl Read) -> std::io::Result<Option<Vec<u8>>> {
     Ok((read as u64 == length + padding).then_some(record))
 }
 
-/// A decoded protobuf message. `numbers[n]` is the numeric field `n` (1 to 4), and `bytes` the last bytes field.
+/// A decoded protobuf message.
 struct Fields<'a> {
+    /// The numeric fields up to number 4, indexed by their protobuf field number.
     numbers: [u64; 5],
+    /// The last bytes field.
     bytes: &'a [u8],
+}
+
+impl Fields<'_> {
+    /// The value of a numeric field, or 0 if the message omits it.
+    fn number(&self, field_number: usize) -> u64 {
+        self.numbers[field_number]
+    }
 }
 
 fn decode_fields(mut message: &[u8]) -> Option<Fields<'_>> {
@@ -301,7 +355,7 @@ mod tests {
     fn a_log_tells_whether_its_member_votes() {
         let votes = |bytes: &[u8]| {
             let mut membership = Membership::default();
-            for_each_record(bytes, |kind, bytes| membership.apply(kind, bytes)).unwrap();
+            for_each_record(bytes, |record| membership.apply(record)).unwrap();
             membership.is_voter()
         };
         assert!(!votes(LEARNER) && votes(VOTER));
@@ -309,9 +363,9 @@ mod tests {
         assert!((0..VOTER.len()).all(|cut| !votes(&VOTER[..cut])));
         // The leader's snapshot counts: field 1 of its state has the voters.
         let mut membership = Membership { member_id: 7, ..Membership::default() };
-        membership.apply(SNAPSHOT, &[8, 40, 16, 3, 26, 6, 8, 5, 8, 7, 16, 9]);
+        membership.apply(Record::decode(SNAPSHOT, &[8, 40, 16, 3, 26, 6, 8, 5, 8, 7, 16, 9]).unwrap());
         assert!(membership.is_voter());
-        membership.apply(SNAPSHOT, &[8, 41, 16, 3, 26, 4, 8, 5, 16, 7]);
+        membership.apply(Record::decode(SNAPSHOT, &[8, 41, 16, 3, 26, 4, 8, 5, 16, 7]).unwrap());
         assert!(!membership.is_voter(), "a learner is listed behind them");
     }
 

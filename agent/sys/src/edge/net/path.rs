@@ -64,6 +64,7 @@ trait PathProbe {
     fn kernel_mtu(&mut self) -> std::io::Result<u32>;
     /// Sends a packet of this many bytes and waits.
     fn send(&mut self, bytes: u32) -> std::io::Result<ProbeResult>;
+    /// Whether the search for the path's MTU has used up its time.
     fn is_out_of_time(&self) -> bool;
 }
 

@@ -44,6 +44,7 @@ impl Access {
 /// Gives the credentials, which may change, for each operation.
 #[async_trait]
 pub trait AccessProvider: Send + Sync {
+    /// Reads or fetches the credentials for the object store.
     async fn access(&self) -> Result<Access, StoreError>;
 }
 

@@ -142,6 +142,7 @@ pub trait Init: Send + Sync {
     /// The states of the services, in the given order; absent if there is no such service.
     async fn states(&self, services: &[&str]) -> Vec<Known<UnitState>>;
 
+    /// The state of one service; absent if there is no such service.
     async fn state(&self, service: &str) -> Known<UnitState> {
         self.states(&[service]).await.pop().unwrap_or_default()
     }

@@ -76,7 +76,9 @@ pub fn default_interface(routes: &[Route]) -> Option<&str> {
 
 /// Parses one line into its route and its `RTF_*` flags.
 fn parse_v4(fields: &[&str]) -> Option<(Route, u32)> {
-    let [interface, destination, gateway, flags, _, _, metric, mask, ..] = fields else { return None };
+    let [interface, destination, gateway, flags, _references, _uses, metric, mask, ..] = fields else {
+        return None;
+    };
     // The kernel prints these addresses in the machine's byte order.
     let address =
         |hex: &str| Some(IpAddr::V4(Ipv4Addr::from(u32::from_str_radix(hex, 16).ok()?.to_ne_bytes())));
@@ -92,7 +94,9 @@ fn parse_v4(fields: &[&str]) -> Option<(Route, u32)> {
 }
 
 fn parse_v6(fields: &[&str]) -> Option<(Route, u32)> {
-    let [destination, prefix, _, _, gateway, metric, _, _, flags, interface @ ..] = fields else {
+    let [destination, prefix, _src, _src_prefix, gateway, metric, _refs, _uses, flags, interface @ ..] =
+        fields
+    else {
         return None;
     };
     let address = |hex: &str| Some(IpAddr::V6(Ipv6Addr::from(u128::from_str_radix(hex, 16).ok()?)));
