@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use muster_config::{can_be_flag, is_flag};
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::token::{TokenFile, TokenForm, check_password, full_server_token};
-use muster_core::types::{Known, NodeReady, Secret, Sha256};
+use muster_core::types::{Known, NodeReady, Secret, Sha256, Unread};
 use muster_sys::edge::http::HttpResponse;
 use muster_sys::edge::systemd::parse_show;
 use muster_sys::fuzz::checks::{check_line, check_quotes_nothing};
@@ -40,9 +40,7 @@ const LONGEST: usize = 500;
 
 /// Checks the agent's message for a response that it could not parse.
 fn unread(cause: String) {
-    let Known::Unknown(unread) = Known::<()>::unknown("https://127.0.0.1:6443/db/info", cause) else {
-        return;
-    };
+    let unread = Unread::new("https://127.0.0.1:6443/db/info", cause);
     check_line(&unread.to_string(), LONGEST);
 }
 

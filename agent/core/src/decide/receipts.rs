@@ -1,6 +1,6 @@
 //! Issues this machine's receipts: its progress with each order, such as an order to leave.
 
-use super::admission::{admit_now, hazard, leave_operation};
+use super::admission::{self, admit_now, leave_operation};
 use super::heal::LeaveRequest;
 use super::rules::{Case, RuleResult};
 use super::{Act, Observed, Outcome, Plan, Report, leaves};
@@ -8,7 +8,7 @@ use crate::config::Settings;
 use crate::gossip::Ask;
 use crate::ledger::Data;
 use crate::types::receipt::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
-use crate::types::{Phase, Rule, Why};
+use crate::types::{Known, Phase, Rule, Why};
 
 /// The rules under which a machine cannot move to another release of k3s.
 pub const UPGRADE_FAILURES: [Rule; 4] =
@@ -46,6 +46,8 @@ fn leave_state(seen: &Observed, settings: &Settings, report: &Report, request: &
     if super::group::is_removed_with_no_server_left(seen) {
         return State::Done;
     }
+    // The last server cannot leave, because no other server could take over. Its final backup only makes it safe to
+    // terminate as a member (see `group::may_go`). So refuse the request, rather than keep the requester waiting.
     if super::features::is_cluster_stored_elsewhere(seen) {
         let cause = "it is the last server, and the bucket has its final backup".to_owned();
         return State::Refused(Blocker::new(Cause::Machine, cause));
@@ -62,6 +64,8 @@ fn leave_state(seen: &Observed, settings: &Settings, report: &Report, request: &
 /// What keeps this member from leaving, according to the rules in `leaves`.
 fn find_leave_blocker(seen: &Observed, settings: &Settings) -> Option<Blocker> {
     let Data::Member { role, .. } = seen.record.data else { return None };
+    // While k3s is stopped by hand, `by_hand::stays_stopped` decides before `leaves::decide` is asked. The stop is
+    // then the real obstacle, and the caller takes it from the plan.
     if seen.k3s.stopped_by_hand {
         return None;
     }
@@ -70,12 +74,13 @@ fn find_leave_blocker(seen: &Observed, settings: &Settings) -> Option<Blocker> {
     // A plan means that the leave proceeds, and a note that it waits.
     let Some(RuleResult::Note(why)) = leaves::decide(&case) else { return None };
 
-    // Blame a hazard of the admission table only if it is known to be present, and not if it could not be read.
     let blocker = match admit_now(seen, leave_operation(seen)) {
-        Err(refusal) if !hazard(seen, refusal.hazard).is_unknown() => {
-            Blocker::from_hazard(refusal.hazard, &why)
-        }
-        _ => Blocker::from_reason(Cause::Machine, &why),
+        Ok(_) => Blocker::from_reason(Cause::Machine, &why),
+        Err(refusal) => match admission::hazard(seen, refusal.hazard) {
+            // Admission also refuses if it cannot read whether a hazard is present. Such a hazard is not blamed.
+            Known::Unknown(_) => Blocker::from_reason(Cause::Machine, &why),
+            Known::Yes(_) | Known::Absent => Blocker::from_hazard(refusal.hazard, &why),
+        },
     };
     Some(Blocker { needs_person: why.rule == Rule::LeaveRefused, ..blocker })
 }

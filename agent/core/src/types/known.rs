@@ -25,6 +25,17 @@ pub struct Unread {
     pub cause: Cow<'static, str>,
 }
 
+impl Unread {
+    /// A cause that is not one of our constants often comes from another program, so it goes through [`brief`].
+    pub fn new(what: impl Into<Cow<'static, str>>, cause: impl Into<Cow<'static, str>>) -> Self {
+        let cause = match cause.into() {
+            Cow::Owned(text) => Cow::Owned(brief(&text)),
+            constant @ Cow::Borrowed(_) => constant,
+        };
+        Self { what: what.into(), cause }
+    }
+}
+
 /// Why a required fact has no value.
 #[derive(Debug, thiserror::Error)]
 pub enum Missing {
@@ -80,14 +91,9 @@ macro_rules! try_yes {
 }
 
 impl<T> Known<T> {
-    /// Builds `Unknown` from a subject and a cause. A cause that is not one of our constants often comes from
-    /// another program, so it goes through [`brief`].
+    /// Builds `Unknown` from a subject and a cause, which [`Unread::new`] sanitises.
     pub fn unknown(what: impl Into<Cow<'static, str>>, cause: impl Into<Cow<'static, str>>) -> Self {
-        let cause = match cause.into() {
-            Cow::Owned(text) => Cow::Owned(brief(&text)),
-            constant @ Cow::Borrowed(_) => constant,
-        };
-        Known::Unknown(Unread { what: what.into(), cause })
+        Known::Unknown(Unread::new(what, cause))
     }
 
     /// The result of reading `what`: an error makes it unknown.

@@ -10,7 +10,7 @@ use muster_core::engine::Outcome;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::damage::{DamageSeen, DamagedFile};
 use muster_core::ledger::Record;
-use muster_core::types::{Instant, Known, chain};
+use muster_core::types::{Instant, Known, Unread, chain};
 use muster_k3s::data::damage::{self, Scope};
 use muster_k3s::service::end_pods::EndPods;
 use muster_k3s::{Paths, is_read_only};
@@ -24,7 +24,8 @@ use crate::engine::tasks::{Job, Output, Sensor};
 
 /// The delay before a second check. k3s writes most files in place, so damage counts only if both checks find it.
 const CONFIRM_DELAY: Duration = Duration::from_secs(1);
-const LONGEST_INTERVAL: Duration = Duration::from_secs(120);
+/// While k3s is not ready or has damage, the interval doubles up to this limit. Only a slow check makes it longer.
+const BACKOFF_LIMIT: Duration = Duration::from_secs(120);
 /// The interval while k3s is ready and no damage is found.
 const READY_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 /// How long k3s may take to start before its large files are checked, too. A crash ends that wait.
@@ -50,8 +51,11 @@ fn read_boot_id() -> String {
 /// The repairs of the last week. A jump of the clock by a week drops them. An unreadable file counts as one repair of
 /// damage, because only a repair creates the file.
 fn read_history(state_dir: &Path, now_unix: i64) -> Vec<Repair> {
-    let presume_one_repair = |_| Some(vec![Repair { unix: now_unix, boot: String::new(), of_damage: true }]);
-    let all = REPAIRS.read(state_dir).into_result().unwrap_or_else(presume_one_repair).unwrap_or_default();
+    let all = match REPAIRS.read(state_dir) {
+        Known::Yes(repairs) => repairs,
+        Known::Absent => Vec::new(),
+        Known::Unknown(_) => vec![Repair { unix: now_unix, boot: String::new(), of_damage: true }],
+    };
     all.into_iter().filter(|repair| (now_unix - repair.unix).abs() < WEEK).collect()
 }
 
@@ -82,7 +86,8 @@ impl Sensor for FileCheck {
         let found = find(&self.paths, self.scope).await;
         let took = clock::now() - began;
 
-        let is_confirmed = output.peek(|published| self.record_reading(&found, published, took));
+        let published = output.peek(DamageSeen::clone);
+        let is_confirmed = self.record_reading(&found, &published, took);
         if is_confirmed {
             output.publish(found);
         }
@@ -102,7 +107,7 @@ impl FileCheck {
             false => CONFIRM_DELAY,
             true if self.scope.is_ready && found.files.is_empty() => READY_INTERVAL,
             // Back off, and use at most a tenth of the time, because a starting k3s needs the disk.
-            true => LONGEST_INTERVAL.min(self.interval * 2).max(took * 10),
+            true => BACKOFF_LIMIT.min(self.interval * 2).max(took * 10),
         };
         is_confirmed
     }
@@ -111,7 +116,7 @@ impl FileCheck {
 async fn find(paths: &Paths, scope: Scope) -> DamageSeen {
     let paths = paths.clone();
     tokio::task::spawn_blocking(move || damage::find(&paths, scope)).await.unwrap_or_else(|_| DamageSeen {
-        unread: Known::<()>::unknown("k3s's files", "the check has failed").into_result().err(),
+        unread: Some(Unread::new("k3s's files", "the check has failed")),
         is_log_unverified: true,
         ..DamageSeen::default()
     })

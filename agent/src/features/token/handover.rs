@@ -97,6 +97,10 @@ impl Handover {
         *lock(&self.offer) = next;
     }
 
+    pub(crate) fn withdraw_offer(&self) {
+        self.offer(None);
+    }
+
     /// Answers a request for the token; `None` for any other request.
     pub(crate) fn answer<T>(&self, request: &Request<T>) -> Option<Response<Body>> {
         if request.uri().path() != PATH {

@@ -37,6 +37,8 @@ use crate::engine::listen::{Route, route};
 const HANDOVER_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);
 const NOT_RECEIVED: &str = "the new token has not been received yet";
 const NO_SUCCESSOR: &str = "offers a token that does not follow this machine's";
+/// The outcome of a step that saved nothing because it is out of date. That is no failure: the next tick decides again.
+const DECIDE_AGAIN: Outcome = Outcome::Begun;
 
 pub(super) struct TokenDriver {
     state_dir: PathBuf,
@@ -94,16 +96,19 @@ impl Driver for TokenDriver {
     }
 
     fn update_sensors(&mut self, seen: View<'_, Token>, _: &Context<'_>) {
-        if seen.own.tokens.is_some()
-            && let Some(next) = &self.next
-        {
-            let age = clock::wall_seconds().saturating_sub(next.made_unix);
-            // Removed machines must not get the token. A step takes them off the saved lists, but it may fail.
-            let members = &next.members - &seen.peers.removed;
-            let workers = &next.workers - &seen.peers.removed;
-            let offered = NextToken { members, workers, ..next.clone() };
-            self.handover.offer((age < HANDOVER_PERIOD.as_secs() as i64).then_some(offered));
+        if !is_in_cluster(seen.own) {
+            return;
         }
+        let Some(next) = &self.next else { return };
+        let age = clock::wall_seconds().saturating_sub(next.made_unix);
+        if age >= HANDOVER_PERIOD.as_secs() as i64 {
+            self.handover.withdraw_offer();
+            return;
+        }
+        // Removed machines must not get the token. A step takes them off the saved lists, but it may fail.
+        let members = &next.members - &seen.peers.removed;
+        let workers = &next.workers - &seen.peers.removed;
+        self.handover.offer(Some(NextToken { members, workers, ..next.clone() }));
     }
 
     async fn perform(
@@ -112,37 +117,22 @@ impl Driver for TokenDriver {
         seen: View<'_, Token>,
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
-        let to_save = match step.into_inner() {
-            TokenStep::Ask(servers) => return self.ask(&servers, &seen.peers.removed, controls),
-            TokenStep::RestartAfter(wait) => {
-                self.restart_at = Some(clock::now() + wait);
-                return Ok(Outcome::Begun);
-            }
-            TokenStep::Accept => {
-                if let Some(worker) = &mut self.worker {
-                    worker.save(&self.state_dir)?;
-                    self.restart_at = Some(clock::now());
-                    return Ok(Outcome::Done);
-                }
-                self.received.clone()
-            }
-            TokenStep::List(members) => self.next.clone().map(|next| NextToken { members, ..next }),
-            TokenStep::ListWorkers(workers) => self.next.clone().map(|next| NextToken { workers, ..next }),
-            TokenStep::Reach(stage) => self.next.clone().map(|next| NextToken { stage, ..next }),
-        };
-        let Some(next) = to_save else { return Ok(Outcome::Begun) };
-        // `muster token rotate` may have written the file since the decision. The next tick then decides again.
-        if self.modified_at() != self.mtime_at_last_read {
-            return Ok(Outcome::Begun);
+        match step.into_inner() {
+            TokenStep::Ask(servers) => self.ask(&servers, &seen.peers.removed, controls),
+            TokenStep::Accept => self.save_received_token(controls.wake),
+            // These three save who gets the new token, who gets the new worker token, and the stage reached.
+            TokenStep::List(members) => self.save_change(|next| next.members = members, controls.wake),
+            TokenStep::ListWorkers(workers) => self.save_change(|next| next.workers = workers, controls.wake),
+            TokenStep::Reach(stage) => self.save_change(|next| next.stage = stage, controls.wake),
+            TokenStep::RestartAfter(wait) => Ok(self.schedule_restart(wait)),
         }
-        self.save(next, controls.wake)
     }
 
     fn supply(&self, seen: View<'_, Token>, supplies: &mut Supplies) {
         let sending_token = self.next.as_ref().map(NextToken::tokens).map(|(sending, _accepted)| sending);
         supplies.token = sending_token.or_else(|| self.starting_token.clone());
         supplies.gossip_tokens =
-            if seen.own.tokens.is_some() { self.next.as_ref().map(NextToken::tokens) } else { None };
+            if is_in_cluster(seen.own) { self.next.as_ref().map(NextToken::tokens) } else { None };
     }
 
     fn route(&self, _: &Context<'_>) -> Option<Route> {
@@ -153,6 +143,12 @@ impl Driver for TokenDriver {
     fn is_outdated(&self) -> bool {
         self.restart_at.is_some_and(|at| clock::now() >= at)
     }
+}
+
+/// Whether this machine belongs to a cluster. Only then does `read` reload the token file and report the tokens.
+/// Otherwise `TokenDriver::next` may be out of date, so it is not passed on to the handover or to gossip.
+fn is_in_cluster(reading: &Token) -> bool {
+    reading.tokens.is_some()
 }
 
 /// The token with which this process counts as started. At the end of a rotation, Muster restarts unless that is
@@ -247,8 +243,35 @@ impl TokenDriver {
         Ok(controls.start_job(request, |driver: &mut Self, token| driver.received = Some(token)))
     }
 
+    fn schedule_restart(&mut self, wait: Duration) -> Outcome {
+        self.restart_at = Some(clock::now() + wait);
+        Outcome::Begun
+    }
+
+    /// Saves the token that a server has sent. A worker then restarts at once, because it goes through no stages.
+    fn save_received_token(&mut self, wake: &Notify) -> anyhow::Result<Outcome> {
+        if let Some(worker) = &mut self.worker {
+            worker.save(&self.state_dir)?;
+            self.restart_at = Some(clock::now());
+            return Ok(Outcome::Done);
+        }
+        let Some(received) = self.received.clone() else { return Ok(DECIDE_AGAIN) };
+        self.save_unless_file_changed(received, wake)
+    }
+
+    /// Applies `change` to the state of the rotation, and saves the result.
+    fn save_change(&mut self, change: impl FnOnce(&mut NextToken), wake: &Notify) -> anyhow::Result<Outcome> {
+        let Some(mut next) = self.next.clone() else { return Ok(DECIDE_AGAIN) };
+        change(&mut next);
+        self.save_unless_file_changed(next, wake)
+    }
+
     /// Writes the token file, and only then updates the state in memory, because a step must survive a crash.
-    fn save(&mut self, next: NextToken, wake: &Notify) -> anyhow::Result<Outcome> {
+    fn save_unless_file_changed(&mut self, next: NextToken, wake: &Notify) -> anyhow::Result<Outcome> {
+        // `muster token rotate` may have written the file since this step was decided.
+        if self.modified_at() != self.mtime_at_last_read {
+            return Ok(DECIDE_AGAIN);
+        }
         next_token_file::FILE.write(&self.state_dir, &next)?;
         if self.next.as_ref().map(|saved| saved.stage) != Some(next.stage) {
             tracing::info!(stage = ?next.stage, "the cluster's token is being changed");

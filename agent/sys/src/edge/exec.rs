@@ -11,7 +11,8 @@ use tokio::process::Command;
 /// A command that could not be run to its end, or ended badly.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecError {
-    /// The command could not be started, so nothing changed.
+    /// The command could not be started, or, rarely, it started and then waiting for it or reading its output
+    /// failed. In the second case its effects are unknown.
     #[error("cannot start `{command}`")]
     Start { command: String, source: std::io::Error },
     /// The command ran too long and was killed. Its effects are unknown.

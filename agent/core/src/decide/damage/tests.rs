@@ -10,7 +10,7 @@ use crate::founding::Certificate;
 use crate::founding::testing::id;
 use crate::gossip::BackupClaim;
 use crate::ledger::Data;
-use crate::types::Instant;
+use crate::types::{Instant, Unread};
 
 /// Node 1 of this many servers. The others serve, and its own k3s does not come up.
 fn unhealthy(servers: u8, ours: &Settings) -> (Observed, Arc<Certificate>) {
@@ -66,7 +66,7 @@ fn an_unreadable_etcd_is_reported_keeps_the_other_files_and_vouches_for_no_log()
     let ours = settings(&[]);
     let mut seen = with_damage(unhealthy(3, &ours).0, false);
     heal_of(&mut seen).own.log = Some(LogEnd { term: 2, index: 9 });
-    seen.k3s.damage.unread = Known::<()>::unknown("db", "I/O error").into_result().err();
+    seen.k3s.damage.unread = Some(Unread::new("db", "I/O error"));
     assert!(repairs(&decide(&seen, &ours)) && intact_log_end(&seen).is_some());
     seen.k3s.damage.is_log_unverified = true;
     let plan = decide(&seen, &ours);

@@ -11,11 +11,10 @@ use crate::types::{ClusterId, NodeId, Rule, Why};
 /// gossips the result.
 const NOTICE_DELAY: Duration = Duration::from_secs(12);
 
-/// Returns `Ok` if this machine should act on its notice. It does not if more than
-/// half of the machines (rounded up) have a notice, because a false alarm is then the likelier cause.
-pub fn follow(
+/// Fails if more than half of the machines (rounded up) have a notice, because a false alarm is then the likelier
+/// cause.
+pub fn rule_out_false_alarm(
     notice: &str,
-    notice_age: Duration,
     cluster: &ClusterId,
     peers: &BTreeMap<NodeId, Peer>,
 ) -> Result<(), Why> {
@@ -29,8 +28,7 @@ pub fn follow(
         let next = "this machine stays until it is powered off; if the notice is true: muster leave --yes";
         return Err(Why::new(Rule::NoticesDoubted, detail, next));
     }
-
-    await_delay(notice, notice_age)
+    Ok(())
 }
 
 /// Holds a notice back until the other machines have published theirs.
@@ -64,7 +62,8 @@ mod tests {
         };
         let outcome = |all: u8, notified: u8, notice_age: u64| {
             let notice_age = Duration::from_secs(notice_age);
-            let follows = follow("spot", notice_age, &born.cluster_id, &group(all, notified - 1));
+            let follows = rule_out_false_alarm("spot", &born.cluster_id, &group(all, notified - 1))
+                .and_then(|()| await_delay("spot", notice_age));
             follows.map_err(|why| why.rule.to_string())
         };
         let (doubted, waits) = (Err("notices-doubted".to_owned()), Err("leaving-waits".to_owned()));
@@ -85,6 +84,6 @@ mod tests {
         // Dead machines and machines of other clusters are not counted.
         let mut peers = group(4, 1);
         peers.values_mut().for_each(|peer| peer.live = peer.claim.ending);
-        assert!(follow("spot", NOTICE_DELAY, &born.cluster_id, &peers).is_err());
+        assert!(rule_out_false_alarm("spot", &born.cluster_id, &peers).is_err());
     }
 }

@@ -50,23 +50,28 @@ impl Since {
 
     fn update_own_timers(&mut self, seen: &Observed, heal: &HealSeen) {
         let now = seen.now;
-        track_since(&mut self.nodeless, now, heal.own.node.is_absent() || has_lost_server_label(seen, heal));
+        // `nodeless` times how long this machine has had no Node, or only one that has lost the server label.
+        let lacks_own_node = heal.own.node.is_absent() || has_lost_server_label(seen, heal);
+        track_since(&mut self.nodeless, now, lacks_own_node);
         track_since(&mut self.release_on_trial, now, has_unproven_release(seen, &heal.restart));
         track_since(&mut self.certificate_expired, now, expired::is_stuck(seen, heal));
     }
 
     fn update_node_timers(&mut self, seen: &Observed, heal: &HealSeen) {
         let now = seen.now;
-        let silent = seen.peers.peers.values().filter(|peer| !peer.live);
-        track_each(&mut self.silent, now, silent.map(|peer| peer.claim.owner.clone()));
-        let abandoned = heal.silent_nodes().filter(|node| !seen.has_live_machine(node));
-        track_each(&mut self.abandoned, now, abandoned.map(|node| node.uid.clone()));
+        // `silent` times each peer that gossip cannot reach.
+        let unreachable_peers = seen.peers.peers.values().filter(|peer| !peer.live);
+        track_each(&mut self.silent, now, unreachable_peers.map(|peer| peer.claim.owner.clone()));
+        // `abandoned` times each Node whose kubelet has stopped reporting, and whose Muster is unreachable, too.
+        let nodes_without_machine = heal.silent_nodes().filter(|node| !seen.has_live_machine(node));
+        track_each(&mut self.abandoned, now, nodes_without_machine.map(|node| node.uid.clone()));
 
         let Known::Yes(nodes) = &heal.nodes else { return };
-        let deleting = nodes.iter().filter(|node| node.deleting);
-        track_each(&mut self.deleting, now, deleting.map(|node| node.uid.clone()));
-        let freed = nodes.iter().filter(|node| node.volume_state.is_freed);
-        track_each(&mut self.freed, now, freed.map(|node| node.uid.clone()));
+        let nodes_being_deleted = nodes.iter().filter(|node| node.deleting);
+        track_each(&mut self.deleting, now, nodes_being_deleted.map(|node| node.uid.clone()));
+        // `freed` times each Node whose pods and volumes Kubernetes has been asked to release.
+        let nodes_being_freed = nodes.iter().filter(|node| node.volume_state.is_freed);
+        track_each(&mut self.freed, now, nodes_being_freed.map(|node| node.uid.clone()));
     }
 
     /// Updates the timers of this machine's departure. It may add a request to leave to `heal`.
@@ -82,13 +87,14 @@ impl Since {
     /// Turns the cloud's termination notice into a request to leave, or records in `heal` why it does not yet.
     fn request_leave_on_notice(&self, seen: &Observed, heal: &mut HealSeen) {
         let (Some(notice), Some(since)) = (&heal.requests.notice, self.notice) else { return };
+        // A request is `unattended` if the machine goes down whether or not it has left: at a power-off, or after
+        // a termination notice.
         let is_going_down_already = heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended);
         if is_going_down_already {
             return;
         }
 
-        // A machine without data has nothing to lose, so it skips the wait.
-        let notice_age = if seen.record.data == Data::None { Duration::MAX } else { seen.now - since };
+        let notice_age = seen.now - since;
         if let Err(why) = check_notice(seen, notice, notice_age) {
             heal.requests.notice_ignored_because = Some(why);
             return;
@@ -201,11 +207,16 @@ fn check_notice(seen: &Observed, notice: &str, notice_age: Duration) -> Result<(
     let is_confirmed = seen.discovery.group.is_held_by_termination_hook;
     // A server loses nothing by a false alarm if another machine keeps the cluster running.
     let is_harmless = || seen.record.is_member_server() && has_other_possible_server(seen);
-    if is_confirmed || is_harmless() {
-        return notice::await_delay(notice, notice_age);
+    let needs_false_alarm_check = !is_confirmed && !is_harmless();
+    if needs_false_alarm_check {
+        notice::rule_out_false_alarm(notice, &certificate.cluster_id, &seen.peers.peers)?;
     }
-    // This waits just as long, and also rules out a false alarm.
-    notice::follow(notice, notice_age, &certificate.cluster_id, &seen.peers.peers)
+
+    // A machine without data has nothing to lose, so it does not wait for its peers' notices.
+    if seen.record.data == Data::None {
+        return Ok(());
+    }
+    notice::await_delay(notice, notice_age)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use crate::decide::tests::{etcd_voter, pause, record};
 use crate::feature::Guard;
 use crate::k3s::damage::DamagedFile;
 use crate::order::check::removal::NodeToRemove;
-use crate::types::{Instant, NodeReady, QueueEntry, QueueState};
+use crate::types::{Instant, NodeReady, QueueEntry, QueueState, Unread};
 
 thread_local! {
     /// The cells that differ from the table in this test.
@@ -119,8 +119,7 @@ fn add_hazard(seen: &mut Observed, operation: Operation, hazard: Hazard) {
         }
         Hazard::Paused => heal_of(seen).pause = pause(),
         Hazard::WouldNotStart => {
-            heal_of(seen).restart.settings.unreadable =
-                Known::<()>::unknown("a file", "I/O error").into_result().err();
+            heal_of(seen).restart.settings.unreadable = Some(Unread::new("a file", "I/O error"));
         }
         Hazard::ServerLeaving => {
             heal_of(seen).nodes =
