@@ -59,7 +59,9 @@ async fn run(programs: &Path, name: &str, args: &[&str]) -> anyhow::Result<Optio
     let bundled = ["bin", "bin/aux"].map(|place| programs.join("current").join(place));
     match exec::run_with_path(name, args, COMMAND_TIMEOUT, &bundled).await {
         Ok(output) => Ok(Some(output.stdout)),
-        Err(exec::ExecError::Start { .. }) => Ok(None),
+        Err(exec::ExecError::Start { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
+            Ok(None)
+        }
         Err(error) => Err(error.into()),
     }
 }
