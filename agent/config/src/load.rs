@@ -154,7 +154,7 @@ pub fn load_with(
     flags: &Flags,
 ) -> Result<Loaded, ConfigErrors> {
     let places = Places::of(root, env, flags);
-    let Unchecked { sources, revision, history, mut fingerprint, mut problems, mut doubts, mut notes } =
+    let Unchecked { sources, revision, history, mut fingerprint, mut problems, mut doubts, notes } =
         Unchecked::read(k3s_files, root, &places, env, flags);
     let effective = sources.resolve(&revision);
     let merged = &effective.merged;
@@ -180,23 +180,14 @@ pub fn load_with(
     let with_node_name = check_k3s_node_name(k3s_files, &places, merged, &mut doubts);
     shown.extend(list_masked_settings(&with_node_name));
 
-    let mut doubtful_values: Vec<Remark> = check::remarks::all(merged).collect();
-    notes.extend(doubtful_values.iter().map(|remark| remark.text.clone()));
     let (secrets, token_source) = secrets.unzip();
     let (checked_settings, value_doubts) = check::settings(merged, secrets);
 
-    // Each doubt becomes a problem or a warning.
-    let mut insecure_files = Vec::new();
-    for doubt in doubts.into_iter().chain(value_doubts) {
-        if !history.tolerates(&doubt) {
-            problems.push(doubt);
-        } else if let Some(file) = doubt.describe_insecure_file() {
-            insecure_files.push(file);
-        } else {
-            notes.push(doubt.note());
-            doubtful_values.extend(Remark::of_error(&doubt));
-        }
-    }
+    // A doubt that this machine tolerates becomes a warning, and any other one a problem.
+    doubts.extend(value_doubts);
+    let (tolerated, refused): (Vec<_>, Vec<_>) =
+        doubts.into_iter().partition(|doubt| history.tolerates(doubt));
+    problems.extend(refused);
 
     let (mut settings, token_source) = match (checked_settings, token_source) {
         (Ok(settings), Some(source)) if problems.is_empty() => (settings, source),
@@ -210,6 +201,7 @@ pub fn load_with(
         return Err(ConfigErrors { problems: vec![problem], shown, fingerprint });
     }
 
+    let Warnings { notes, doubtful_values, insecure_files } = Warnings::collect(notes, merged, &tolerated);
     effective.write_flags_into(&mut settings.k3s);
     let Effective { values, overridden, permanent_warning, .. } = effective;
     Ok(Loaded {
@@ -226,6 +218,32 @@ pub fn load_with(
         revision,
         sources,
     })
+}
+
+/// What a valid configuration warns of. The fields are those of [`Loaded`].
+struct Warnings {
+    notes: Vec<String>,
+    doubtful_values: Vec<Remark>,
+    insecure_files: Vec<(String, String)>,
+}
+
+impl Warnings {
+    /// Adds to the sources' `notes` the remarks on the values, and then the doubts that this machine tolerates.
+    fn collect(mut notes: Vec<String>, merged: &Merged, tolerated: &[ConfigError]) -> Self {
+        let mut doubtful_values: Vec<Remark> = check::remarks::all(merged).collect();
+        notes.extend(doubtful_values.iter().map(|remark| remark.text.clone()));
+
+        let mut insecure_files = Vec::new();
+        for doubt in tolerated {
+            if let Some(file) = doubt.describe_insecure_file() {
+                insecure_files.push(file);
+            } else {
+                notes.push(doubt.note());
+                doubtful_values.extend(Remark::of_error(doubt));
+            }
+        }
+        Self { notes, doubtful_values, insecure_files }
+    }
 }
 
 /// All sources as they were read, before any value is checked.

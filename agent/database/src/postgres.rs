@@ -194,11 +194,7 @@ impl PostgresSession {
         let rows = self.query(SERVER_QUERY, &[]).await?;
         let row = rows.first().ok_or(NO_ROW_ERROR)?;
         let lowest_connection_limit = row.number(1);
-        let is_read_only = row.is_true(2);
-        let schema = row.text(3);
-        let may_create_tables = row.is_true(4);
         let has_kine_table = row.is_true(5);
-        let may_change_kine_table = row.is_true(6);
         // Another database and another table, whose names differ from k3s's only in case.
         let lookalike_names = [row.text(7), row.text(8)];
         let client_port = row.number(9);
@@ -206,35 +202,19 @@ impl PostgresSession {
         let has_backup_table = row.is_true(11);
 
         let mut faults = Vec::from_iter(sql::check_connection_limit(lowest_connection_limit));
-        if is_read_only {
-            faults.push(Fault::Rights("write: the server takes no writes, as a standby does".to_owned()));
-        }
-        if schema.is_empty() {
-            faults.push(Fault::Rights("create tables: no schema of its search path exists".to_owned()));
-        } else if !may_create_tables {
-            faults.push(Fault::Rights(format!("create tables in the schema {schema}")));
-        }
-        if !may_change_kine_table {
-            faults.push(Fault::Rights("change the table kine: it belongs to another user".to_owned()));
-        }
+        faults.extend(list_missing_rights(row));
         faults.extend(
             lookalike_names.into_iter().filter(|name| !name.is_empty()).map(Fault::NameDiffersInCase),
         );
         if has_kine_table {
-            let rows = self.query(COLLATION_QUERY, &[]).await?;
-            if let Some(row) = rows.first() {
-                let sorts_bytewise = row.is_true(0);
-                let collation = row.text(1);
-                if !sorts_bytewise {
-                    faults.push(Fault::Collation(collation));
-                }
-            }
+            faults.extend(self.check_collation().await?);
         }
         // If the server sees another port than this client uses, something relays the connection.
         let may_be_behind_pooler = client_port != Some(self.local_port.into());
         if may_be_behind_pooler && self.forgets_statements().await {
             faults.push(Fault::Pooled);
         }
+
         Ok(ServerInfo {
             release: read_release(row),
             has_kine_table,
@@ -242,6 +222,15 @@ impl PostgresSession {
             has_backup_table,
             faults,
         })
+    }
+
+    /// A fault if the table `kine` does not sort bytewise.
+    async fn check_collation(&mut self) -> Result<Option<Fault>, SqlError> {
+        let rows = self.query(COLLATION_QUERY, &[]).await?;
+        let Some(row) = rows.first() else { return Ok(None) };
+        let sorts_bytewise = row.is_true(0);
+        let collation = row.text(1);
+        Ok(if sorts_bytewise { None } else { Some(Fault::Collation(collation)) })
     }
 
     /// Whether a connection pooler in front of the server loses prepared statements between transactions. That
@@ -312,6 +301,28 @@ impl PostgresSession {
 
 fn read_release(row: &SqlRow) -> String {
     format!("PostgreSQL {}", row.text(0).split(' ').next().unwrap_or_default())
+}
+
+/// What the user may not do, according to the row of [`SERVER_QUERY`].
+fn list_missing_rights(row: &SqlRow) -> Vec<Fault> {
+    let is_read_only = row.is_true(2);
+    let schema = row.text(3);
+    let may_create_tables = row.is_true(4);
+    let may_change_kine_table = row.is_true(6);
+
+    let mut faults = Vec::new();
+    if is_read_only {
+        faults.push(Fault::Rights("write: the server takes no writes, as a standby does".to_owned()));
+    }
+    if schema.is_empty() {
+        faults.push(Fault::Rights("create tables: no schema of its search path exists".to_owned()));
+    } else if !may_create_tables {
+        faults.push(Fault::Rights(format!("create tables in the schema {schema}")));
+    }
+    if !may_change_kine_table {
+        faults.push(Fault::Rights("change the table kine: it belongs to another user".to_owned()));
+    }
+    faults
 }
 
 #[cfg(test)]

@@ -175,22 +175,7 @@ impl DnsQuery {
         for target in targets.iter().take(MAX_SRV_TARGETS) {
             hosts.push(self.resolve_host(&target.host, target.port).await);
         }
-        answer.is_fresh = hosts.iter().any(|host| host.as_ref().is_ok_and(|host| host.is_fresh));
-        for host in hosts {
-            match host {
-                Ok(host) => {
-                    answer.valid_until = answer.valid_until.min(host.valid_until);
-                    answer.answered_at = answer.answered_at.min(host.answered_at);
-                    answer.addresses.extend(host.addresses);
-                    answer.errors.extend(host.errors);
-                }
-                // Let the answer expire at once, so that the lookup is soon retried.
-                Err(failure) => {
-                    answer.valid_until = Instant::now();
-                    answer.errors.push(failure.cause);
-                }
-            }
-        }
+        add_target_answers(&mut answer, hosts);
 
         let have_all_targets_failed = !answer.is_fresh && answer.addresses.is_empty();
         if have_all_targets_failed {
@@ -283,6 +268,26 @@ fn parse_ip(data: &RData) -> Option<IpAddr> {
 
 fn fresh_answer(addresses: Vec<SocketAddr>, valid_until: Instant) -> DnsAnswer {
     DnsAnswer { addresses, valid_until, answered_at: Instant::now(), is_fresh: true, errors: Vec::new() }
+}
+
+/// Adds the answers for an SRV name's targets to `answer`. It is fresh if any of them is, and expires with the first.
+fn add_target_answers(answer: &mut DnsAnswer, hosts: Vec<Result<DnsAnswer, Failure>>) {
+    answer.is_fresh = hosts.iter().any(|host| host.as_ref().is_ok_and(|host| host.is_fresh));
+    for host in hosts {
+        match host {
+            Ok(host) => {
+                answer.valid_until = answer.valid_until.min(host.valid_until);
+                answer.answered_at = answer.answered_at.min(host.answered_at);
+                answer.addresses.extend(host.addresses);
+                answer.errors.extend(host.errors);
+            }
+            // Let the answer expire at once, so that the lookup is soon retried.
+            Err(failure) => {
+                answer.valid_until = Instant::now();
+                answer.errors.push(failure.cause);
+            }
+        }
+    }
 }
 
 /// Appends a dot, so that the resolver tries no search domains.

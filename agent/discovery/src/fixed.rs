@@ -21,9 +21,69 @@ pub(super) struct Static {
     cache: AnswerCache,
 }
 
+/// What one lookup of all seeds has found.
+#[derive(Default)]
+struct SeedAddresses {
+    /// The literal addresses, and those of the names that resolved.
+    fresh: Vec<SocketAddr>,
+    /// The last known addresses of the names that failed.
+    cached: Vec<SocketAddr>,
+    errors: Vec<String>,
+}
+
 impl Static {
     pub(super) fn new(seeds: Vec<Seed>) -> Self {
         Self { seeds, cache: AnswerCache::default() }
+    }
+
+    /// Looks up all names in parallel, and updates the cache.
+    async fn resolve_seeds(&mut self) -> SeedAddresses {
+        let mut found = SeedAddresses::default();
+        let mut lookups = tokio::task::JoinSet::new();
+        for seed in &self.seeds {
+            match seed.clone() {
+                Seed::Address(address) => found.fresh.push(address),
+                Seed::Name(name, port) => {
+                    lookups.spawn(async move {
+                        let result = resolve(&name, port).await;
+                        (name, port, result)
+                    });
+                }
+            }
+        }
+
+        while let Some(lookup) = lookups.join_next().await {
+            match lookup {
+                Ok((name, port, result)) => self.record_lookup(&name, port, result, &mut found),
+                Err(task_error) => found.errors.push(task_error.to_string()),
+            }
+        }
+        found
+    }
+
+    /// Adds one name's result to `found`. An answer is cached, and a failure falls back on the cached answer.
+    fn record_lookup(
+        &mut self,
+        name: &str,
+        port: u16,
+        result: anyhow::Result<Vec<SocketAddr>>,
+        found: &mut SeedAddresses,
+    ) {
+        let cache_key = format!("{name}:{port}");
+        match result {
+            Ok(resolved) => {
+                self.cache.store(&cache_key, &resolved, Instant::now());
+                found.fresh.extend(resolved);
+            }
+            Err(error) => {
+                let mut cause = format!("{name}: {error}");
+                if let Some((cached, answered_at)) = self.cache.last_answer(&cache_key) {
+                    found.cached.extend(cached);
+                    cause = answer_cache::stale_answer_note(&cause, answered_at);
+                }
+                found.errors.push(cause);
+            }
+        }
     }
 }
 
@@ -35,46 +95,7 @@ impl Source for Static {
     }
 
     async fn lookup(&mut self, _context: &LookupContext) -> Result<Found, Failure> {
-        let mut addresses = Vec::new();
-        let mut lookups = tokio::task::JoinSet::new();
-        for seed in &self.seeds {
-            match seed.clone() {
-                Seed::Address(address) => addresses.push(address),
-                Seed::Name(name, port) => {
-                    lookups.spawn(async move {
-                        let result = resolve(&name, port).await;
-                        (name, port, result)
-                    });
-                }
-            }
-        }
-
-        let mut cached_addresses = Vec::new();
-        let mut errors = Vec::new();
-        while let Some(lookup) = lookups.join_next().await {
-            let (name, port, result) = match lookup {
-                Ok(finished) => finished,
-                Err(task_error) => {
-                    errors.push(task_error.to_string());
-                    continue;
-                }
-            };
-            let cache_key = format!("{name}:{port}");
-            match result {
-                Ok(resolved) => {
-                    self.cache.store(&cache_key, &resolved, Instant::now());
-                    addresses.extend(resolved);
-                }
-                Err(error) => {
-                    let mut cause = format!("{name}: {error}");
-                    if let Some((cached, answered_at)) = self.cache.last_answer(&cache_key) {
-                        cached_addresses.extend(cached);
-                        cause = answer_cache::stale_answer_note(&cause, answered_at);
-                    }
-                    errors.push(cause);
-                }
-            }
-        }
+        let SeedAddresses { fresh: mut addresses, cached, mut errors } = self.resolve_seeds().await;
 
         errors.sort_unstable();
         let error_text = muster_core::types::brief(&errors.join("; "));
@@ -82,7 +103,7 @@ impl Source for Static {
         if addresses.is_empty() {
             return Err(Failure::new(error_text));
         }
-        addresses.extend(cached_addresses);
+        addresses.extend(cached);
         let note = (!error_text.is_empty()).then_some(error_text);
         Ok(Found { addresses, note, ..Found::default() })
     }

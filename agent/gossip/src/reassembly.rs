@@ -57,6 +57,19 @@ impl Partial {
             next_request_at: now + REQUEST_AFTER,
         }
     }
+
+    /// Stores a new fragment, and restarts the wait before the missing ones are requested.
+    fn store(&mut self, now: Instant, index: u8, part: &[u8]) {
+        self.received_mask |= 1 << index;
+        self.bytes += part.len();
+        self.request_delay = REQUEST_AFTER;
+        self.next_request_at = now + REQUEST_AFTER;
+        self.parts[usize::from(index)] = part.to_vec();
+    }
+
+    fn is_complete(&self) -> bool {
+        self.received_mask.count_ones() >= u32::from(self.count)
+    }
 }
 
 /// A message's missing fragments, as a bit mask whose lowest bit is the first fragment.
@@ -100,13 +113,8 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
             return None;
         }
 
-        if self.partials.get(&key).is_some_and(|partial| partial.count != count) {
-            self.drop_one(&key);
-        }
-        if !self.partials.contains_key(&key) {
-            self.make_room(from);
-            self.partials.insert(key, Partial::new(now, count));
-        }
+        self.ensure_partial(now, key, count);
+        // At the limit for all messages together, the oldest of the other messages give way.
         while self.bytes + part.len() > TOTAL_BYTES {
             let oldest = self.oldest(|other| *other != key)?;
             self.drop_one(&oldest);
@@ -121,16 +129,28 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
             self.drop_one(&key);
             return None;
         }
-        partial.received_mask |= 1 << index;
-        partial.bytes += part.len();
-        partial.request_delay = REQUEST_AFTER;
-        partial.next_request_at = now + REQUEST_AFTER;
-        partial.parts[usize::from(index)] = part.to_vec();
+        partial.store(now, index, part);
         self.bytes += part.len();
-        if partial.received_mask.count_ones() < u32::from(count) {
+        if !partial.is_complete() {
             return None;
         }
+        self.take_completed(key)
+    }
 
+    /// Starts an unfinished message of `count` fragments, unless it exists. One with another count is replaced.
+    fn ensure_partial(&mut self, now: Instant, key: (K, u32), count: u8) {
+        if self.partials.get(&key).is_some_and(|partial| partial.count != count) {
+            self.drop_one(&key);
+        }
+        if !self.partials.contains_key(&key) {
+            let (from, _) = key;
+            self.make_room(from);
+            self.partials.insert(key, Partial::new(now, count));
+        }
+    }
+
+    /// Removes a complete message and joins its fragments. Its key is remembered, so that late fragments are ignored.
+    fn take_completed(&mut self, key: (K, u32)) -> Option<Vec<u8>> {
         let whole = self.partials.remove(&key)?;
         self.bytes -= whole.bytes;
         self.completed.push_back(key);

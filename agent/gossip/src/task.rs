@@ -23,6 +23,7 @@ use super::mailbox::Mailbox;
 use super::network::{Network, Wire};
 use super::prober::Prober;
 use super::quiet::{DirectoryKeys, poller, responder};
+use super::seal::Sealer;
 use super::state::{Ended, GossipCommand, GossipState, PollResults, Published, Run};
 use crate::system;
 use crate::system::spawn;
@@ -103,6 +104,7 @@ impl Gossip {
         if advertise.port() == 0 {
             advertise.set_port(local.port());
         }
+
         // A sealer encrypts and decrypts datagrams. Workers have their own token, and so need a second one.
         let make_sealer = |keys: &GossipKeys| {
             let mut sealer = new_sealer(keys, &config.cluster)?;
@@ -113,41 +115,21 @@ impl Gossip {
         let seed = u64::from_be_bytes(system::random().map_err(StartError::Random)?);
         let workers_keys = config.directory.as_ref().and_then(|directory| directory.workers_keys.as_ref());
         let workers_sealer = workers_keys.map(make_sealer).transpose()?;
-        let (poll_sender, poll_receiver) = mpsc::channel(POLL_QUEUE);
-        let node = config.signer.node_id().clone();
-        let shared = Arc::new(GossipState {
-            knowledge: Mutex::new(Knowledge::new(&config.cluster, node.clone())),
-            cluster: config.cluster,
-            node,
-            interval: config.interval,
-            signer: config.signer,
-            transport: Arc::new(TransportState::new(
-                group_sealer,
-                workers_sealer,
-                poll_sender,
-                config.interval,
-            )),
-            directory_keys: config.directory,
-            address: advertise,
-            gossips: watch::Sender::new(config.gossips),
-            poll_queue: tokio::sync::Mutex::new(poll_receiver),
-            clients: Mutex::default(),
-            invited: Mutex::default(),
-            poll_results: Mutex::default(),
-            view: watch::Sender::new(Arc::new(PeerView::default())),
-            republished: Notify::new(),
-            published: Mutex::new(None),
-        });
+
+        let network = Arc::clone(&config.network);
+        let next_generation = Arc::clone(&config.next_generation);
+        let generation = config.generation;
+        let shared = Arc::new(initial_state(config, advertise, group_sealer, workers_sealer));
         let (commands, receiver) = mpsc::unbounded_channel();
         let supervisor = Supervisor {
             shared: Arc::clone(&shared),
             commands: Arc::new(tokio::sync::Mutex::new(receiver)),
-            network: config.network,
-            listen: SocketAddr::new(config.listen.ip(), local.port()),
-            next_generation: config.next_generation,
+            network,
+            listen: SocketAddr::new(address.ip(), local.port()),
+            next_generation,
             seed,
         };
-        let supervisor = spawn(supervisor.keep_running(config.generation, wire));
+        let supervisor = spawn(supervisor.keep_running(generation, wire));
         Ok(Self { shared, commands, supervisor })
     }
 
@@ -261,6 +243,35 @@ impl Gossip {
     pub async fn shutdown(mut self) {
         let _ = self.commands.send(GossipCommand::Shutdown);
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, &mut self.supervisor).await;
+    }
+}
+
+/// The shared state of a gossip that has published nothing, and knows no peer.
+fn initial_state(
+    config: GossipConfig,
+    advertise: SocketAddr,
+    group_sealer: Sealer,
+    workers_sealer: Option<Sealer>,
+) -> GossipState {
+    let (poll_sender, poll_receiver) = mpsc::channel(POLL_QUEUE);
+    let node = config.signer.node_id().clone();
+    GossipState {
+        knowledge: Mutex::new(Knowledge::new(&config.cluster, node.clone())),
+        cluster: config.cluster,
+        node,
+        interval: config.interval,
+        signer: config.signer,
+        transport: Arc::new(TransportState::new(group_sealer, workers_sealer, poll_sender, config.interval)),
+        directory_keys: config.directory,
+        address: advertise,
+        gossips: watch::Sender::new(config.gossips),
+        poll_queue: tokio::sync::Mutex::new(poll_receiver),
+        clients: Mutex::default(),
+        invited: Mutex::default(),
+        poll_results: Mutex::default(),
+        view: watch::Sender::new(Arc::new(PeerView::default())),
+        republished: Notify::new(),
+        published: Mutex::new(None),
     }
 }
 

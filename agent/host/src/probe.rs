@@ -92,10 +92,7 @@ fn read_file_facts(tree: &Tree, scope: Scope) -> FileFacts {
         // This list is long, and is needed only for a running kernel.
         Scope::Image => Known::Absent,
     });
-    let ufw = tree.read_text("/etc/ufw/ufw.conf").and_then(|text| {
-        let is_enabled = text.lines().any(|line| line.trim().eq_ignore_ascii_case("enabled=yes"));
-        if is_enabled { Known::Yes(()) } else { Known::Absent }
-    });
+    let ufw = probe_ufw_enabled(tree);
     FileFacts {
         os: os.map(|text| kernel::parse_os_release(&text)),
         fstab: tree.file_state(FSTAB),
@@ -139,6 +136,14 @@ fn read_file_facts(tree: &Tree, scope: Scope) -> FileFacts {
         apparmor_parser: any_there(tree, &["/usr/sbin/apparmor_parser", "/sbin/apparmor_parser"]),
         machine_id: tree.read_text("/etc/machine-id").map(|id| id.trim().to_owned()),
     }
+}
+
+/// `Absent` if ufw is not installed, or is disabled.
+fn probe_ufw_enabled(tree: &Tree) -> Known<()> {
+    tree.read_text("/etc/ufw/ufw.conf").and_then(|text| {
+        let is_enabled = text.lines().any(|line| line.trim().eq_ignore_ascii_case("enabled=yes"));
+        if is_enabled { Known::Yes(()) } else { Known::Absent }
+    })
 }
 
 fn ufw_rules(tree: &Tree, parse: fn(&str) -> BTreeSet<String>) -> Known<BTreeSet<String>> {

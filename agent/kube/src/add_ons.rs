@@ -160,6 +160,29 @@ pub struct AddOnObjects {
 }
 
 impl AddOnObjects {
+    fn list_deployed_by_k3s(&self) -> Vec<AddOn> {
+        let mut deployed = Vec::new();
+        if self.coredns.as_ref().is_some_and(|coredns| is_from_k3s(&coredns.metadata, AddOn::CoreDns)) {
+            deployed.push(AddOn::CoreDns);
+        }
+        if self.traefik.is_some() && self.traefik_values.as_ref().is_some_and(TraefikValues::is_from_k3s) {
+            deployed.push(AddOn::Traefik);
+        }
+        deployed
+    }
+
+    /// Records in `seen` which of Muster's values and budgets are left over from an add-on that is not `deployed`.
+    fn record_strays(&mut self, deployed: &[AddOn]) {
+        if let Some(values) = &self.traefik_values {
+            self.seen.has_stray_values = values.are_stray(deployed.contains(&AddOn::Traefik));
+        }
+        for add_on in [AddOn::CoreDns, AddOn::Traefik] {
+            if !deployed.contains(&add_on) && self.find_budget(add_on).is_some() {
+                self.seen.stray_budgets.push(add_on);
+            }
+        }
+    }
+
     fn deployment_of(&self, add_on: AddOn) -> Result<&Deployment, KubeError> {
         let deployment = match add_on {
             AddOn::CoreDns => &self.coredns,
@@ -226,30 +249,14 @@ impl KubeReader<'_> {
         let mut found = AddOnObjects {
             coredns: self.find_object(&format!("{DEPLOYMENTS}/coredns")).await?,
             traefik: self.find_object(&format!("{DEPLOYMENTS}/traefik")).await?,
+            traefik_values: self.read_traefik_values().await?,
             ..AddOnObjects::default()
         };
-
-        // The add-ons that k3s itself has deployed. Muster's values or budget for any other are left over (stray).
-        let mut deployed = Vec::new();
-        if found.coredns.as_ref().is_some_and(|coredns| is_from_k3s(&coredns.metadata, AddOn::CoreDns)) {
-            deployed.push(AddOn::CoreDns);
-        }
-        found.traefik_values = self.read_traefik_values().await?;
-        if let Some(values) = &found.traefik_values {
-            let is_deployed = found.traefik.is_some() && values.is_from_k3s();
-            found.seen.has_stray_values = values.are_stray(is_deployed);
-            if is_deployed {
-                deployed.push(AddOn::Traefik);
-            }
-        }
-
         found.budgets =
             self.find_object::<List<Budget>>(BUDGETS).await?.map(|list| list.items).unwrap_or_default();
-        for add_on in [AddOn::CoreDns, AddOn::Traefik] {
-            if !deployed.contains(&add_on) && found.find_budget(add_on).is_some() {
-                found.seen.stray_budgets.push(add_on);
-            }
-        }
+
+        let deployed = found.list_deployed_by_k3s();
+        found.record_strays(&deployed);
         if deployed.is_empty() {
             return Ok(found);
         }

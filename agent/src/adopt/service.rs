@@ -86,46 +86,78 @@ pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
         .filter(|line| !line.trim_start().starts_with(['#', ';']))
         .filter_map(|line| line.split_once('=').map(|(key, value)| (key.trim(), value.trim())))
         .collect();
-    let shown_path = file.display();
-    let binary = paths.binary.display().to_string();
-    let file_and_line = |key: &str, value: &str| {
-        let first_word = value.split(' ').next().unwrap_or_default();
-        let index =
-            text.lines().position(|line| line.trim_start().starts_with(key) && line.contains(first_word));
-        format!("{shown_path}:{}", index.unwrap_or(0) + 1)
-    };
+    let unit = ForeignUnit { file: &file, text: &text, lines };
 
-    let mut found = Vec::new();
-    for (key, value) in lines.iter().filter(|(key, value)| !is_usual_line(key, value, role.service())) {
-        let location = file_and_line(key, value);
-        found.push(match find_conflicting_unit_settings(value).first() {
-            Some(name) => {
-                format!("sets {name} in {location}. Move that setting into {}", paths.config().display())
-            }
-            None => format!(
-                "has {} in {location}, and Muster replaces that file. Move the line, with its [section], into {shown_path}.d/own.conf",
-                brief(key)
-            ),
-        });
-    }
-    if !lines.contains(&("KillMode", "process")) {
+    let mut found = unit.list_unusual_lines(paths, role);
+    if !unit.lines.contains(&("KillMode", "process")) {
         found.push(format!(
-            "lacks KillMode=process in {shown_path}, so a restart of k3s would end its pods. Add it"
+            "lacks KillMode=process in {}, so a restart of k3s would end its pods. Add it",
+            file.display()
         ));
     }
-    let command = lines.iter().rfind(|(key, _)| *key == "ExecStart").map_or("", |(_, command)| command);
-    let words = command_line::split_words(command);
-    let location = file_and_line("ExecStart", command);
-    if words.first() != Some(&binary) {
-        found.push(format!(
-            "does not run k3s from {binary}. Copy k3s there, and begin the command in {location} with that path"
-        ));
-    }
-    if let Some(mistake) = command_line::describe_stray_word(&words) {
-        found.push(format!("has a mistake in {location}: {mistake}"));
-    }
+    found.extend(unit.list_command_mistakes(paths));
     found.extend(list_drop_in_conflicts(paths, role)?);
     Ok(found)
+}
+
+struct ForeignUnit<'a> {
+    file: &'a Path,
+    text: &'a str,
+    /// The key and value of each setting, with continued lines joined.
+    lines: Vec<(&'a str, &'a str)>,
+}
+
+impl ForeignUnit<'_> {
+    /// A refusal for each line that would be lost with this unit.
+    fn list_unusual_lines(&self, paths: &Paths, role: K3sRole) -> Vec<String> {
+        let shown_path = self.file.display();
+        let mut found = Vec::new();
+        for (key, value) in
+            self.lines.iter().filter(|(key, value)| !is_usual_line(key, value, role.service()))
+        {
+            let location = self.locate(key, value);
+            found.push(match find_conflicting_unit_settings(value).first() {
+                Some(name) => {
+                    format!("sets {name} in {location}. Move that setting into {}", paths.config().display())
+                }
+                None => format!(
+                    "has {} in {location}, and Muster replaces that file. Move the line, with its [section], into {shown_path}.d/own.conf",
+                    brief(key)
+                ),
+            });
+        }
+        found
+    }
+
+    /// The refusals that concern the command in the last `ExecStart`.
+    fn list_command_mistakes(&self, paths: &Paths) -> Vec<String> {
+        let command =
+            self.lines.iter().rfind(|(key, _)| *key == "ExecStart").map_or("", |(_, command)| command);
+        let words = command_line::split_words(command);
+        let location = self.locate("ExecStart", command);
+        let binary = paths.binary.display().to_string();
+
+        let mut found = Vec::new();
+        if words.first() != Some(&binary) {
+            found.push(format!(
+                "does not run k3s from {binary}. Copy k3s there, and begin the command in {location} with that path"
+            ));
+        }
+        if let Some(mistake) = command_line::describe_stray_word(&words) {
+            found.push(format!("has a mistake in {location}: {mistake}"));
+        }
+        found
+    }
+
+    /// `file:line` of a setting. Only the value's first word is compared, because the rest may be on further lines.
+    fn locate(&self, key: &str, value: &str) -> String {
+        let first_word = value.split(' ').next().unwrap_or_default();
+        let index = self
+            .text
+            .lines()
+            .position(|line| line.trim_start().starts_with(key) && line.contains(first_word));
+        format!("{}:{}", self.file.display(), index.unwrap_or(0) + 1)
+    }
 }
 
 fn list_drop_in_conflicts(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {

@@ -8,7 +8,7 @@ mod save;
 pub(super) mod volumes;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow, bail};
@@ -133,38 +133,41 @@ pub(super) fn backup(ctx: &Invocation, command: BackupCommand) -> anyhow::Result
         BackupCommand::Note => note(&settings),
         BackupCommand::List => list(ctx, &settings),
         BackupCommand::Check => check::check(ctx, &settings),
-        BackupCommand::Show { id } => {
-            let found = LocalBackup::get(ctx, &settings, &id)?;
-            let (about, manifest) = found.open(/* unpack into */ None)?;
-            if ctx.json {
-                print_json(&serde_json::json!({ "about": about, "manifest": manifest }))?;
-            } else {
-                print_summary(&about, &manifest);
-                for (kind, count) in &manifest.objects {
-                    println!("{count:>8}  {}", kind_name(kind));
-                }
-            }
-            Ok(DONE)
-        }
+        BackupCommand::Show { id } => show(ctx, &settings, &id),
         BackupCommand::Verify { id } => verify(ctx, &settings, &id),
         BackupCommand::Drill { id } => run_drill(ctx, &settings, &id),
         BackupCommand::Count { .. } => Ok(FAILED), // Handled above.
-        BackupCommand::Get { id, to } => {
-            let found = LocalBackup::get(ctx, &settings, &id)?;
-            std::fs::DirBuilder::new()
-                .create(&to)
-                .with_context(|| format!("cannot create {}", to.display()))?;
-            let owner_only = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-            std::fs::set_permissions(&to, owner_only)?;
-            let (about, manifest) = found.open(Some(&to))?;
-            print_summary(&about, &manifest);
-            paragraph!(
-                "It is in {}. It contains all of the cluster's secrets, so delete it when you are done.",
-                to.display()
-            );
-            Ok(DONE)
+        BackupCommand::Get { id, to } => unpack(ctx, &settings, &id, &to),
+    }
+}
+
+fn show(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8> {
+    let found = LocalBackup::get(ctx, settings, id)?;
+    let (about, manifest) = found.open(/* unpack into */ None)?;
+    if ctx.json {
+        print_json(&serde_json::json!({ "about": about, "manifest": manifest }))?;
+    } else {
+        print_summary(&about, &manifest);
+        for (kind, count) in &manifest.objects {
+            println!("{count:>8}  {}", kind_name(kind));
         }
     }
+    Ok(DONE)
+}
+
+/// `muster backup get`: unpacks a backup into a new directory that only its owner can read.
+fn unpack(ctx: &Invocation, settings: &Settings, id: &str, to: &Path) -> anyhow::Result<u8> {
+    let found = LocalBackup::get(ctx, settings, id)?;
+    std::fs::DirBuilder::new().create(to).with_context(|| format!("cannot create {}", to.display()))?;
+    let owner_only = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+    std::fs::set_permissions(to, owner_only)?;
+    let (about, manifest) = found.open(Some(to))?;
+    print_summary(&about, &manifest);
+    paragraph!(
+        "It is in {}. It contains all of the cluster's secrets, so delete it when you are done.",
+        to.display()
+    );
+    Ok(DONE)
 }
 
 /// The refusal message if the cluster is in an external database, which Muster neither backs up nor restores.
@@ -283,19 +286,7 @@ fn list(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
     if rows.is_empty() {
         println!("There is no backup on this machine.");
     } else {
-        let head = ["BACKUP", "AGE", "DATA VERSION", "MIB", "MADE BY", "COPIES ON"].map(str::to_owned);
-        let cells = rows.iter().map(|row| {
-            [
-                row.about.id.clone(),
-                format_age(row.about.taken_unix),
-                // This is etcd's revision. A backup that holds only files has none.
-                if row.about.revision == 0 { "-".to_owned() } else { row.about.revision.to_string() },
-                row.bytes.div_ceil(1 << 20).to_string(),
-                row.about.by.clone(),
-                if row.on.is_empty() { "unknown".to_owned() } else { row.on.join(", ") },
-            ]
-        });
-        print!("{}", columns(&std::iter::once(head).chain(cells).collect::<Vec<_>>()));
+        print_table(&rows);
     }
     if !copies.unknown.is_empty() {
         let names = copies.unknown.join(", ");
@@ -308,6 +299,22 @@ fn list(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
         list_store(&store)?;
     }
     Ok(DONE)
+}
+
+fn print_table(rows: &[BackupRow<'_>]) {
+    let head = ["BACKUP", "AGE", "DATA VERSION", "MIB", "MADE BY", "COPIES ON"].map(str::to_owned);
+    let cells = rows.iter().map(|row| {
+        [
+            row.about.id.clone(),
+            format_age(row.about.taken_unix),
+            // This is etcd's revision. A backup that holds only files has none.
+            if row.about.revision == 0 { "-".to_owned() } else { row.about.revision.to_string() },
+            row.bytes.div_ceil(1 << 20).to_string(),
+            row.about.by.clone(),
+            if row.on.is_empty() { "unknown".to_owned() } else { row.on.join(", ") },
+        ]
+    });
+    print!("{}", columns(&std::iter::once(head).chain(cells).collect::<Vec<_>>()));
 }
 
 fn list_store(store: &Store) -> anyhow::Result<()> {

@@ -190,6 +190,21 @@ impl DoctorInput {
 
 pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> anyhow::Result<u8> {
     let root = Path::new(LIVE_ROOT);
+    let input = load_doctor_input(ctx, root);
+    let facts = examine_host(root, &input, peers)?;
+
+    let diagnosis = muster_host::diagnose(&facts, &input.wanted, input.address);
+    ctx.print(&diagnosis, || muster_host::render_diagnosis(&diagnosis, verbose))?;
+    // The diagnosis is undecided if it depends on facts that only root can read.
+    Ok(if diagnosis.is_undecided() {
+        FAILED
+    } else {
+        doctor_exit_code(diagnosis.fit, diagnosis.fits_configured_role())
+    })
+}
+
+/// What the host is checked against. Invalid settings do not stop the doctor: they become one of its findings.
+fn load_doctor_input(ctx: &Invocation, root: &Path) -> DoctorInput {
     let env = Env::of_process();
     let (origins, errors) = match load(root, &env, &ctx.flags) {
         Ok(loaded) => (loaded.shown, None),
@@ -199,43 +214,39 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
         Err(errors) if errors.path_for_generated_token().is_some() => (errors.shown, None),
         Err(errors) => (errors.shown.clone(), Some(errors)),
     };
-    let input = match load_without_token(root, &env, &ctx.flags) {
+    let mut input = match load_without_token(root, &env, &ctx.flags) {
         Ok(settings) => DoctorInput::from_settings(ctx, settings, &origins),
         Err(_) => DoctorInput::from_defaults(ctx),
     };
-    let DoctorInput { mut wanted, data_dir, state_dir, address } = input;
 
+    let wanted = &mut input.wanted;
     wanted.misconfigured = errors.map(|errors| {
         let lacks_only_token =
             errors.problems.iter().all(|problem| lacks_token(problem, wanted.unprivileged));
         (errors.to_string(), lacks_only_token)
     });
     (wanted.duplicate_identifiers, wanted.voters) = status::host_warnings(ctx);
-    let old_data = discarded::sum(&data_dir).ok().filter(muster_core::status::Discarded::is_large);
+    let old_data = discarded::sum(&input.data_dir).ok().filter(muster_core::status::Discarded::is_large);
     wanted.discarded_data_size = old_data.map(|data| discarded::describe_totals(data.count, data.bytes));
+    input
+}
 
-    let mut facts = read_facts(root, &wanted);
+/// Reads the host's facts, and adds the slow checks: of the disk, and of the network to the peers.
+fn examine_host(root: &Path, input: &DoctorInput, peers: &[ProbeTarget]) -> anyhow::Result<HostFacts> {
+    let mut facts = read_facts(root, &input.wanted);
     // Find the processes that use the ports of k3s, its local API (6444) and the ingress.
     let ports: Vec<u16> = muster_host::PEER_PORTS.into_iter().chain([6444, 80, 443]).collect();
     muster_host::find_socket_owners(&Tree::new(root), &mut facts, &ports);
-    let mut examined = muster_host::examine(&data_dir);
-    muster_host::measure_space(&mut examined, &data_dir, &wanted.limits);
-    let measured_peers = path_peers(peers, &state_dir);
+    let mut examined = muster_host::examine(&input.data_dir);
+    muster_host::measure_space(&mut examined, &input.data_dir, &input.wanted.limits);
+    let measured_peers = path_peers(peers, &input.state_dir);
     if !peers.is_empty() || !measured_peers.is_empty() {
         (examined.peers, examined.paths) = runtime()?.block_on(async {
             tokio::join!(muster_host::check_ports(peers), muster_host::paths(&measured_peers))
         });
     }
     facts.examined = Some(examined);
-
-    let diagnosis = muster_host::diagnose(&facts, &wanted, address);
-    ctx.print(&diagnosis, || muster_host::render_diagnosis(&diagnosis, verbose))?;
-    // The diagnosis is undecided if it depends on facts that only root can read.
-    Ok(if diagnosis.is_undecided() {
-        FAILED
-    } else {
-        doctor_exit_code(diagnosis.fit, diagnosis.fits_configured_role())
-    })
+    Ok(facts)
 }
 
 /// Describes a machine that uses the floating address, but is not a server of any cluster, and gives advice. `None`

@@ -13,9 +13,11 @@ use muster_client::cli::user_data::new_machine::{CONFIG_FILE, TOKEN_FILE, quoted
 use muster_client::cli::user_data::workers::{keep_for_workers, refuse_shared_password};
 use muster_client::cli::{DONE, FAILED, output};
 use muster_config::{Env, ExplicitSetting, Flags};
+use muster_core::config::Settings;
 use muster_core::config::k3s_flags::{describes_one_machine, plain_key};
 use muster_core::gossip::Role;
 use muster_core::k3s::facts::digest_of;
+use muster_core::status::Status;
 use muster_k3s::settings::explicit_settings;
 use muster_sys::edge::fs;
 use serde_json::{Value as Json, json};
@@ -58,7 +60,23 @@ pub(super) fn invite(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
 }
 
 fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
-    let ServingServer { settings, status, record, .. } = ServingServer::here(ctx, "muster invite")?;
+    let here = ServingServer::here(ctx, "muster invite")?;
+    check_can_invite(ctx, &here.settings, args)?;
+    let servers = list_live_servers(&here.status);
+    let script = script(&prepare_invitation(ctx, &here, &servers, args)?);
+
+    output::hide_from_other_users();
+    let invitation = if args.cloud_init { wrap_invitation(&script) } else { script };
+    print!("{}", *invitation);
+    if let Some(cause) = output::flush_and_find_error() {
+        eprintln!("muster: cannot write the invitation: {cause}");
+        return Ok(FAILED);
+    }
+    print_expected_role(&here, servers.len(), args);
+    Ok(DONE)
+}
+
+fn check_can_invite(ctx: &Invocation, settings: &Settings, args: InviteArgs) -> anyhow::Result<()> {
     // This warning means that this machine's files contradict a setting that is fixed for the cluster's life.
     if let Some(why) = ctx.load()?.permanent_warning {
         bail!("{}, so a new machine would get wrong settings. First: {}", why.detail, why.next);
@@ -72,43 +90,55 @@ fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
             "the cluster has no pool {pool}. To create it: muster config set pools.{pool}.labels '[]'"
         );
     }
+    Ok(())
+}
+
+fn list_live_servers(status: &Status) -> Vec<IpAddr> {
+    let machines = status.machines();
+    let servers = machines.iter().filter(|machine| machine.live && machine.role == Role::Server);
+    servers.map(|server| server.address).collect()
+}
+
+/// Collects what the new machine needs, and offers this binary for download.
+fn prepare_invitation<'a>(
+    ctx: &Invocation,
+    here: &'a ServingServer<'_>,
+    servers: &[IpAddr],
+    args: InviteArgs,
+) -> anyhow::Result<Invitation<'a>> {
+    let ServingServer { settings, status, record, .. } = here;
     let keys = settings.cluster_keys().context("this machine has no cluster token")?;
     let token = match settings.token.cluster() {
         Some(cluster_token) if !args.worker => cluster_token.expose(),
         _ => keys.worker_token.expose(),
     };
-    let machines = status.machines();
-    let servers = machines.iter().filter(|machine| machine.live && machine.role == Role::Server);
-    let servers: Vec<IpAddr> = servers.map(|server| server.address).collect();
-    let mut files = files(Path::new("/"), &Env::of_process(), &ctx.flags, &servers, args.worker)?;
+    let mut files = files(Path::new("/"), &Env::of_process(), &ctx.flags, servers, args.worker)?;
     files.push((TOKEN_FILE.into(), Zeroizing::new(token.to_owned())));
+
     let program = fs::read(Path::new("/proc/self/exe"))?.context("this binary cannot be read")?;
     let address = status.node.address.context("the address of this server is not known yet")?;
     let server = SocketAddr::new(address, settings.gossip_port);
-    let is_adopted = machines.iter().any(|machine| machine.adoption.is_some());
+
+    let is_adopted = status.machines().iter().any(|machine| machine.adoption.is_some());
     let worker_flag = if args.worker { " --worker" } else { "" };
     let adopt_arguments = match &record.certificate {
         Some(certificate) if is_adopted => Some(format!("--invited {}{worker_flag}", certificate.ca_hash)),
         _ => None,
     };
     // `save_program` puts the binary where this server offers it for download, and returns its checksum.
-    let script = script(&Invitation {
+    Ok(Invitation {
         cluster: &settings.cluster,
         server,
         sum: save_program(&settings.state_dir, &program)?,
         files,
         adopt_arguments,
-    });
-    output::hide_from_other_users();
-    let invitation = if args.cloud_init { wrap_invitation(&script) } else { script };
-    print!("{}", *invitation);
-    if let Some(cause) = output::flush_and_find_error() {
-        eprintln!("muster: cannot write the invitation: {cause}");
-        return Ok(FAILED);
-    }
-    let live_count = servers.len();
-    let wanted_count = settings.servers;
-    if status.only_watches() {
+    })
+}
+
+/// Tells the operator what the new machine will become. `live_count` is the number of live servers.
+fn print_expected_role(here: &ServingServer<'_>, live_count: usize, args: InviteArgs) {
+    let wanted_count = here.settings.servers;
+    if here.status.only_watches() {
         eprintln!("A machine of this cluster keeps its role. A new one waits for the take-over.");
     } else if args.worker {
         eprintln!("The new machine becomes an agent, with the worker token only.");
@@ -119,7 +149,6 @@ fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
     } else {
         eprintln!("The new machine becomes an agent. If a server dies, it can take its place.");
     }
-    Ok(DONE)
 }
 
 /// The settings that the new machine gets. A worker gets no secret of the servers or of a cloud.

@@ -132,6 +132,7 @@ fn execute(mut cli: Cli) -> ExitCode {
     }
     let json = match wants_json(cli.output) {
         Ok(json) => json,
+        // An invalid output format must not keep a service from starting.
         Err(_) if cli.command.is_run_by_service() => false,
         Err(error) => {
             eprintln!("muster: {error}");
@@ -161,7 +162,13 @@ fn execute(mut cli: Cli) -> ExitCode {
         terminal::screen::error(&error.to_string());
         return ExitCode::from(FAILED);
     }
-    let code = match cli.command {
+    dispatch(ctx, cli.command)
+}
+
+/// Runs the command, and turns its result into the exit code.
+fn dispatch(ctx: &Invocation, command: Command) -> ExitCode {
+    let is_read_only = command.is_read_only();
+    let code = match command {
         Command::Run => service::run::run(&ctx.flags),
         Command::Up { detail, no_wait, yes, settings } => {
             match up::description::install(ctx, settings.as_deref())
@@ -178,8 +185,8 @@ fn execute(mut cli: Cli) -> ExitCode {
         Command::Revert { host: args, yes } => host::revert(ctx, &args.root, yes),
         Command::Doctor { peers, verbose } => host::doctor(ctx, &peers, verbose),
         Command::Status(args) => status::status(ctx, args),
-        Command::Why { explain: Some(Some(rule)), .. } => status::explain::explain(&rule, json),
-        Command::Why { explain: Some(None), .. } => status::explain::list_operator_rules(json),
+        Command::Why { explain: Some(Some(rule)), .. } => status::explain::explain(&rule, ctx.json),
+        Command::Why { explain: Some(None), .. } => status::explain::list_operator_rules(ctx.json),
         Command::Why { explain: None, server } => status::why(ctx, &server),
         Command::Leave { on_poweroff: true, .. } => remove::leave::leave_on_poweroff(ctx),
         Command::Leave { cancel: true, .. } => remove::leave::cancel(ctx),
@@ -237,6 +244,7 @@ fn execute(mut cli: Cli) -> ExitCode {
         Command::KeepAddress => address::keep_address(ctx),
         Command::AnswerChecks { own } => run_async(address::answer_checks(own)),
         Command::EndPods(work) => run_async(async { work.run_here().await.map(|()| DONE) }),
+        // The relay calls `execute` for the command that it receives, and so already has an exit code.
         Command::Relay { connection } => return relay::relay(&connection),
         Command::ProbeNetwork { namespace, probes } => host::probe_network(&namespace, &probes),
         Command::Clock => host::clock(),

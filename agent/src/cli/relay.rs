@@ -62,6 +62,12 @@ fn serve(connection: &str) -> anyhow::Result<ExitCode> {
     let is_read_by_operator = cli.output != Some(OutputKind::Json) && !prints_secret(&cli.command);
     let code = run_with_files(cli, &ctx.state_dir())?;
 
+    print_advice(&request, code, is_read_by_operator);
+    Ok(code)
+}
+
+/// Adds the advice that only applies because the command ran over SSH.
+fn print_advice(request: &Request, code: ExitCode, is_read_by_operator: bool) {
     if code == ExitCode::from(FAILED) && !is_root() {
         eprintln!("This did not run as root. Log in as root, or as a user whose sudo needs no password.");
     }
@@ -74,7 +80,6 @@ fn serve(connection: &str) -> anyhow::Result<ExitCode> {
             request.destination
         );
     }
-    Ok(code)
 }
 
 fn reply(message: &Reply) -> anyhow::Result<()> {

@@ -1,5 +1,7 @@
 //! Carries out the steps (`Act`) that a tick of the control loop has planned. Each may be repeated without harm.
 
+use std::net::IpAddr;
+
 use muster_core::config::K3sSettings;
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::{Act, K3sWanted, Observed};
@@ -37,21 +39,7 @@ impl RealWorld {
                 Outcome::Done
             }
             Act::AskMembers { address, ca } => {
-                // Use the password whose ID that server gossips, because servers differ during a token rotation.
-                let view = self.peers.view.borrow().clone();
-                let server = view.live().find(|claim| claim.address == address);
-                let peer_passwords = match server.and_then(|claim| claim.token.password.as_ref()) {
-                    Some(id) => self.k3s.password_history.by_id(id),
-                    // A server that gossips no ID is asked with the oldest password.
-                    None => self.k3s.password_history.all().last(),
-                };
-                let password = &peer_passwords.unwrap_or(&self.k3s.passwords).server;
-                // After a CA rotation, the server presents a successor of `ca`. `permanent` lists the cluster's CAs.
-                let permanent = self.k3s.permanent().filter(|permanent| permanent.is_of(&ca));
-                let is_cluster_ca = |served: &CaHash| {
-                    *served == ca || permanent.is_some_and(|permanent| permanent.has_ca(served))
-                };
-                self.peers.supervisors.ask_members(address, is_cluster_ca, password).await.into_result()?;
+                self.ask_server_for_members(address, &ca).await?;
                 Outcome::Done
             }
             Act::Configure { wanted } => self.configure(&wanted).await?,
@@ -129,6 +117,25 @@ impl RealWorld {
                 self.remove_node(&name, &by, seen_dead, is_agent).await?
             }
         })
+    }
+
+    /// Asks the server at `address` for etcd's members. It must present `ca`, or another CA of the same cluster.
+    async fn ask_server_for_members(&mut self, address: IpAddr, ca: &CaHash) -> anyhow::Result<()> {
+        // Use the password whose ID that server gossips, because servers differ during a token rotation.
+        let view = self.peers.view.borrow().clone();
+        let server = view.live().find(|claim| claim.address == address);
+        let peer_passwords = match server.and_then(|claim| claim.token.password.as_ref()) {
+            Some(id) => self.k3s.password_history.by_id(id),
+            // A server that gossips no ID is asked with the oldest password.
+            None => self.k3s.password_history.all().last(),
+        };
+        let password = &peer_passwords.unwrap_or(&self.k3s.passwords).server;
+        // After a CA rotation, the server presents a successor of `ca`. `permanent` lists the cluster's CAs.
+        let permanent = self.k3s.permanent().filter(|permanent| permanent.is_of(ca));
+        let is_cluster_ca =
+            |served: &CaHash| served == ca || permanent.is_some_and(|permanent| permanent.has_ca(served));
+        self.peers.supervisors.ask_members(address, is_cluster_ca, password).await.into_result()?;
+        Ok(())
     }
 
     /// The k3s configuration for the wanted state. `None` if the existing file must stay as it is.

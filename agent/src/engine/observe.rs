@@ -23,11 +23,7 @@ impl RealWorld {
     pub(super) async fn read(&mut self) -> Readings {
         let now = clock::now();
         let record = lock(&self.ledger).record().clone();
-        let mut peers = (**self.peers.view.borrow_and_update()).clone();
-        peers.counters = self.peers.gossip.counters();
-        if let Some(certificate) = &record.certificate {
-            peers.mark_removed(&certificate.cluster_id, self.drivers.supplies.removed.as_ref());
-        }
+        let peers = self.take_peer_view(&record);
         let random = wait_for_random_bytes().await;
         let random_bits = u64::from_be_bytes(std::array::from_fn(|at| random[24 + at]));
 
@@ -55,14 +51,7 @@ impl RealWorld {
             now,
             fresh_cluster_id: ClusterId::from_digest(&random),
             random_bits,
-            node: NodeFacts {
-                id: self.node.id.clone(),
-                name: self.node.name.clone(),
-                address: self.node.address,
-                generation: record.generation,
-                counter: self.peers.claim.as_ref().map_or(0, |claim| claim.counter),
-                fitness: self.host.class(),
-            },
+            node: self.node_facts(&record),
             annul_request,
             permission,
             host,
@@ -78,6 +67,27 @@ impl RealWorld {
             k3s,
             record: Arc::new(record),
             peers: Arc::new(peers),
+        }
+    }
+
+    /// Copies gossip's latest view and marks it as seen. In the copy, the cluster's removed machines are marked.
+    fn take_peer_view(&mut self, record: &Record) -> PeerView {
+        let mut peers = (**self.peers.view.borrow_and_update()).clone();
+        peers.counters = self.peers.gossip.counters();
+        if let Some(certificate) = &record.certificate {
+            peers.mark_removed(&certificate.cluster_id, self.drivers.supplies.removed.as_ref());
+        }
+        peers
+    }
+
+    fn node_facts(&self, record: &Record) -> NodeFacts {
+        NodeFacts {
+            id: self.node.id.clone(),
+            name: self.node.name.clone(),
+            address: self.node.address,
+            generation: record.generation,
+            counter: self.peers.claim.as_ref().map_or(0, |claim| claim.counter),
+            fitness: self.host.class(),
         }
     }
 

@@ -269,14 +269,7 @@ impl RealWorld {
             }
 
             let prepared = tokio::task::spawn_blocking(move || {
-                let copied = reset::keep_snapshots(&paths, number)?;
-                if copied > 0 {
-                    tracing::warn!(copied, "snapshots were copied aside before etcd's members are reset");
-                }
-                // Files of an earlier attempt would be taken for this one's, or make k3s refuse it.
-                for leftover in [&files.log, &paths.data_dir.join("server/db/reset-flag")] {
-                    fs::remove(leftover)?;
-                }
+                prepare_data_for_reset(&paths, number, &files.log)?;
                 if spec.encrypts()
                     && let Some(snapshot) = backup_file
                 {
@@ -290,6 +283,18 @@ impl RealWorld {
         });
         Ok(Outcome::Begun)
     }
+}
+
+/// Copies etcd's snapshots aside, and removes what an earlier attempt has left.
+fn prepare_data_for_reset(paths: &Paths, number: u64, log: &Path) -> anyhow::Result<()> {
+    let copied = reset::keep_snapshots(paths, number)?;
+    if copied > 0 {
+        tracing::warn!(copied, "snapshots were copied aside before etcd's members are reset");
+    }
+    // Files of an earlier attempt would be taken for this one's, or make k3s refuse it.
+    fs::remove(log)?;
+    fs::remove(&paths.data_dir.join("server/db/reset-flag"))?;
+    Ok(())
 }
 
 /// Starts the reset's service and waits until it runs or has left its log. The init system only queues the

@@ -9,7 +9,7 @@ use muster_core::config::revisions::Revisions;
 use muster_core::gossip::Role;
 use muster_core::identity::Fingerprint;
 use muster_core::k3s::gate::GateLedger;
-use muster_core::ledger::Data;
+use muster_core::ledger::{Data, Record};
 use muster_core::status::StatusSummary;
 use muster_core::types;
 use muster_k3s::backup::pack;
@@ -31,6 +31,36 @@ fn read_ledger_json(state: &Path) -> serde_json::Value {
     let outer: serde_json::Value =
         serde_json::from_str(&fs::read_text(&state.join("ledger.json")).unwrap().unwrap()).unwrap();
     serde_json::from_str(outer["ledger"].as_str().unwrap()).unwrap()
+}
+
+/// Asserts that the record of the sample `name` describes a member of the cluster that `founder` founded.
+fn assert_is_member(record: &Record, name: &str, role: Role, founder: &str) {
+    let certificate = record.certificate.clone().unwrap();
+    assert_eq!(record.data, Data::Member { role, cluster: certificate.cluster_id.clone() }, "{name}");
+    assert_eq!((certificate.founder_name.as_str(), certificate.first_servers.len()), (founder, 3));
+    let gate = GateLedger::of(record);
+    assert!(gate.is_member && gate.recovery_obstacle.is_none() && !gate.is_annulled, "{name}: {gate:?}");
+    assert_eq!(gate.ca_hash.unwrap(), certificate.ca_hash);
+    assert_eq!(
+        types::recovery::recovery_number(record.recovery.as_ref()),
+        u64::from(name.contains("recovered"))
+    );
+}
+
+/// Asserts that the rewritten ledger has lost no field, and has gained none that the released program refuses.
+fn assert_release_can_read(name: &str, expected: &serde_json::Value, rewritten: &serde_json::Value) {
+    let mut lost = Vec::new();
+    collect_lost_fields(name, expected, rewritten, &mut lost);
+    assert_eq!(lost, Vec::<String>::new());
+    // The released program refuses the whole file for an extra field in one of these objects. In all
+    // others it skips the field.
+    for place in ["", "/record", "/record/certificate"] {
+        let names = |value: &serde_json::Value| {
+            value.pointer(place).unwrap().as_object().unwrap().keys().cloned().collect::<Vec<_>>()
+        };
+        let (written, released) = (names(rewritten), names(expected));
+        assert_eq!(written, released, "{name}: a field more makes the way back impossible");
+    }
 }
 
 #[test]
@@ -57,36 +87,14 @@ fn a_released_ledger_opens_means_the_same_and_survives_a_downgrade() {
         };
         let mut ledger = Ledger::open(state.path(), "lab", &fingerprint).unwrap();
         assert_eq!((ledger.key().id().as_str(), ledger.cloned_from), (node_id, None), "{name}");
-        let record = ledger.record().clone();
-        let certificate = record.certificate.clone().unwrap();
-        assert_eq!(record.data, Data::Member { role, cluster: certificate.cluster_id.clone() }, "{name}");
-        assert_eq!((certificate.founder_name.as_str(), certificate.first_servers.len()), (founder, 3));
-        let gate = GateLedger::of(&record);
-        assert!(gate.is_member && gate.recovery_obstacle.is_none() && !gate.is_annulled, "{name}: {gate:?}");
-        assert_eq!(gate.ca_hash.unwrap(), certificate.ca_hash);
-        assert_eq!(
-            types::recovery::recovery_number(record.recovery.as_ref()),
-            u64::from(name.contains("recovered"))
-        );
+        assert_is_member(ledger.record(), name, role, founder);
 
         // `next_generation` rewrites the file. After a downgrade, the released program must be able to read it.
         let generation = ledger.next_generation().unwrap();
         drop(ledger);
         let mut expected = before.clone();
         expected["record"]["generation"] = generation.into();
-        let rewritten = read_ledger_json(state.path());
-        let mut lost = Vec::new();
-        collect_lost_fields(name, &expected, &rewritten, &mut lost);
-        assert_eq!(lost, Vec::<String>::new());
-        // The released program refuses the whole file for an extra field in one of these objects. In all
-        // others it skips the field.
-        for place in ["", "/record", "/record/certificate"] {
-            let names = |value: &serde_json::Value| {
-                value.pointer(place).unwrap().as_object().unwrap().keys().cloned().collect::<Vec<_>>()
-            };
-            let (written, released) = (names(&rewritten), names(&expected));
-            assert_eq!(written, released, "{name}: a field more makes the way back impossible");
-        }
+        assert_release_can_read(name, &expected, &read_ledger_json(state.path()));
         assert_eq!(peek(state.path()).unwrap().unwrap().generation, generation);
     }
 }

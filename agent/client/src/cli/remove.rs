@@ -64,7 +64,7 @@ pub fn remove_by_kubeconfig(ctx: &Invocation, remote: &Remote, args: &RemoveArgs
 /// Removes a machine on which this command does not run.
 pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyhow::Result<u8> {
     reserve_stdout(ctx);
-    let Cluster { status, record, api, runtime } = &cluster;
+    let Cluster { status, api, runtime, .. } = &cluster;
     let machine = args.find_machine(status)?;
     let machine = machine.as_ref();
     let name = machine.map_or(&*args.name, |peer| &peer.name);
@@ -77,29 +77,42 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
     }
 
     let revocation = Revocation::find(&cluster, name, machine);
-    let node = match runtime.block_on(api.node(name)) {
-        Known::Yes(node) => node,
+    match runtime.block_on(api.node(name)) {
+        Known::Yes(node) => remove_with_node(ctx, &cluster, args, name, machine, &node, &revocation),
         Known::Absent if machine.is_some_and(StatusPeer::has_left) => {
             println!("{name} has left the cluster already.");
-            return remove_without_node(ctx, &cluster, &revocation);
+            remove_without_node(ctx, &cluster, &revocation)
         }
         Known::Absent if revocation.is_possible() => {
             paragraph!("{name} has no Node. Its identity is revoked, and it stays out of the cluster.");
             if !screen::is_confirmed(args.yes) {
                 return Ok(FAILED);
             }
-            return remove_without_node(ctx, &cluster, &revocation);
+            remove_without_node(ctx, &cluster, &revocation)
         }
         Known::Absent => {
             bail!("there is no Node {name}. Nothing was changed. To see the names: muster status")
         }
         Known::Unknown(unread) => bail!("{unread}. Nothing was changed"),
-    };
+    }
+}
 
-    let has_volumes = runtime.block_on(api.may_hold_volumes(&node));
-    let removal = plan(status, record, machine, &node, has_volumes)
+/// Removes a machine that has a Node: asks for confirmation, revokes the machine, tells it to leave if it still has
+/// to, and deletes the Node.
+fn remove_with_node(
+    ctx: &Invocation,
+    cluster: &Cluster<'_>,
+    args: &RemoveArgs,
+    name: &str,
+    machine: Option<&StatusPeer>,
+    node: &NodeInfo,
+    revocation: &Revocation,
+) -> anyhow::Result<u8> {
+    let Cluster { status, record, api, runtime } = cluster;
+    let has_volumes = runtime.block_on(api.may_hold_volumes(node));
+    let removal = plan(status, record, machine, node, has_volumes)
         .map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
-    announce(&cluster, machine, &node, &removal);
+    announce(cluster, machine, node, &removal);
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);
     }
@@ -108,7 +121,7 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
         // The servers discard an order that is written before the admission policy protects the Node from forgery.
         runtime.block_on(await_protection(status, api, name))?;
     }
-    revocation.record(&cluster)?;
+    revocation.record(cluster)?;
     let now_unix = clock::wall_seconds();
     let request = LeaveRequest::by_person("muster remove", args.ignore_budgets, now_unix);
     if let (Removal::Leave(identity), Some(target)) = (&removal, machine) {
@@ -122,13 +135,13 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
             return Ok(code);
         }
     }
-    delete_remaining_node(&cluster, &node, &removal)?;
+    delete_remaining_node(cluster, node, &removal)?;
 
     println!("{name} is out of the cluster.");
     if removal != Removal::DeleteSilentNode {
         println!("To remove Muster and k3s from it, on {name}: muster uninstall");
     }
-    revocation.confirm(ctx, &cluster);
+    revocation.confirm(ctx, cluster);
     revocation.print_next_steps();
     ctx.print(&Receipt::new(request.id(), State::Done), String::new)?;
     Ok(DONE)

@@ -31,10 +31,7 @@ impl Checker<'_> {
             _ => bail!("valid values are postgres and mysql"),
         });
         if self.merged.get(Key::DatastoreKind).is_none() {
-            if let Some(key) = KEYS_THAT_NEED_KIND.into_iter().find(|key| self.merged.get(*key).is_some()) {
-                let masked_value = "***";
-                self.refuse(key, masked_value, "k3s.datastore.kind is missing: postgres or mysql");
-            }
+            self.refuse_keys_without_kind();
             return None;
         }
 
@@ -43,15 +40,8 @@ impl Checker<'_> {
         let database = self.text(Key::DatastoreDatabase, identifier);
         let user = self.text(Key::DatastoreUser, identifier);
         let password = self.text(Key::DatastorePasswordFile, names::absolute_path);
-        for (key, reason) in [
-            (Key::DatastoreHost, "the name or address of the database server is missing"),
-            (Key::DatastorePasswordFile, "the file with the user's password is missing"),
-        ] {
-            if self.merged.get(key).is_none() {
-                self.refuse(key, UNSET, reason);
-            }
-        }
-        let tls = self.keyword(Key::DatastoreTls) == "on";
+        self.require_host_and_password();
+        let uses_tls = self.keyword(Key::DatastoreTls) == "on";
         let ca_file = self.text(Key::DatastoreCaFile, names::absolute_path);
         let client = self.client_certificate();
         let backup_within = self.integer(Key::DatastoreBackupWithinH, |hours| match hours {
@@ -59,8 +49,9 @@ impl Checker<'_> {
             _ => bail!("use 0 to 8760 hours"),
         });
 
+        // Return for a refused value only from here on, so that every key above has reported its errors.
         let kind = kind?;
-        let trust = if tls { DatabaseTrust::Authorities(ca_file) } else { DatabaseTrust::Plain };
+        let trust = if uses_tls { DatabaseTrust::Authorities(ca_file) } else { DatabaseTrust::Plain };
         Some(DatastoreSettings {
             kind,
             host: host?,
@@ -72,6 +63,25 @@ impl Checker<'_> {
             client,
             backup_within: backup_within?,
         })
+    }
+
+    /// Refuses the first key that is set although `k3s.datastore.kind` is not.
+    fn refuse_keys_without_kind(&mut self) {
+        if let Some(key) = KEYS_THAT_NEED_KIND.into_iter().find(|key| self.merged.get(*key).is_some()) {
+            let masked_value = "***";
+            self.refuse(key, masked_value, "k3s.datastore.kind is missing: postgres or mysql");
+        }
+    }
+
+    fn require_host_and_password(&mut self) {
+        for (key, reason) in [
+            (Key::DatastoreHost, "the name or address of the database server is missing"),
+            (Key::DatastorePasswordFile, "the file with the user's password is missing"),
+        ] {
+            if self.merged.get(key).is_none() {
+                self.refuse(key, UNSET, reason);
+            }
+        }
     }
 
     /// The client certificate and its key. Setting only one of them is an error.

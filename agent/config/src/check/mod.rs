@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
@@ -124,35 +125,20 @@ impl<'a> Checker<'a> {
         let cluster = self.text(Key::Cluster, names::cluster);
         let servers = self.servers();
         let founders = self.founders(servers);
-        // Like an agent, a balancer never creates a cluster, votes or becomes a server.
-        let (role, is_balancer) = match self.keyword(Key::Role) {
-            "auto" => (WantedRole::Auto, false),
-            "server" => (WantedRole::Server, false),
-            word => (WantedRole::Agent, word == "balancer"),
-        };
-        let engine = match self.keyword(Key::BalancerEngine) {
-            "haproxy" => Engine::Haproxy,
-            "haproxy-keepalived" => Engine::HaproxyKeepalived,
-            _ => Engine::Muster,
-        };
+        let (role, is_balancer) = self.role();
+        let balancer_engine = self.balancer_engine();
         let zone = self.text(Key::Zone, |text| labels::zone(text).map_err(anyhow::Error::msg));
         let founding =
             if self.keyword(Key::Founding) == "auto" { FoundingMode::Auto } else { FoundingMode::Never };
         let day = |text: &str| parse_day(text).context("use a day, such as \"2026-12-31\"");
         let founding_until = self.text(Key::FoundingUntil, day);
 
-        let gossip_port = self.integer(Key::GossipPort, |port| {
-            ensure!(!K3S_UDP_PORTS.contains(&port), "this UDP port is taken by k3s's own network");
-            names::port(port)
-        });
+        let gossip_port = self.gossip_port();
         // If the port was refused, any port will do to check the seeds.
         let seeds = self.seeds(founders.as_ref(), gossip_port.unwrap_or(1));
         self.warn_of_items(Key::Seeds, names::warn_of_address_range);
 
-        // These paths are only validated here. The tokens themselves come in `secrets`.
-        for key in [Key::TokenFile, Key::PreviousTokenFile, Key::K3sTokenFile, Key::K3sAgentTokenFile] {
-            self.text(key, names::absolute_path);
-        }
+        self.check_token_paths();
         let node_name = self.text(Key::NodeName, names::node_name);
         let node_ips = self.node_ips();
         if let Some(founders) = &founders {
@@ -164,11 +150,8 @@ impl<'a> Checker<'a> {
         let state_dir = self.text(Key::StateDir, names::absolute_path);
         let run_dir = self.text(Key::RunDir, names::absolute_path);
         let k3s = self.k3s(secrets.as_ref());
-        if let (Some(state), Some(k3s)) = (&state_dir, &k3s)
-            && state.starts_with(&k3s.data_dir)
-        {
-            let reason = "the ledger must outlive k3s's data: it cannot lie inside k3s.data-dir";
-            self.refuse(Key::StateDir, &state.display().to_string(), reason);
+        if let (Some(state_dir), Some(k3s)) = (&state_dir, &k3s) {
+            self.refuse_state_inside_k3s_data(state_dir, k3s);
         }
 
         let host = self.host();
@@ -200,7 +183,7 @@ impl<'a> Checker<'a> {
             listed_founders: founders.listed,
             role,
             is_balancer,
-            balancer_engine: engine,
+            balancer_engine,
             zone,
             founding,
             founding_days,
@@ -226,6 +209,45 @@ impl<'a> Checker<'a> {
             pool,
             pools,
         })
+    }
+
+    /// The wanted role, and whether the machine is a load balancer. Like an agent, a balancer never creates a cluster,
+    /// votes or becomes a server.
+    fn role(&mut self) -> (WantedRole, bool) {
+        match self.keyword(Key::Role) {
+            "auto" => (WantedRole::Auto, false),
+            "server" => (WantedRole::Server, false),
+            word => (WantedRole::Agent, word == "balancer"),
+        }
+    }
+
+    fn balancer_engine(&mut self) -> Engine {
+        match self.keyword(Key::BalancerEngine) {
+            "haproxy" => Engine::Haproxy,
+            "haproxy-keepalived" => Engine::HaproxyKeepalived,
+            _ => Engine::Muster,
+        }
+    }
+
+    fn gossip_port(&mut self) -> Option<u16> {
+        self.integer(Key::GossipPort, |port| {
+            ensure!(!K3S_UDP_PORTS.contains(&port), "this UDP port is taken by k3s's own network");
+            names::port(port)
+        })
+    }
+
+    /// Only validates the paths. The tokens themselves are read by the loader, and come in [`Secrets`].
+    fn check_token_paths(&mut self) {
+        for key in [Key::TokenFile, Key::PreviousTokenFile, Key::K3sTokenFile, Key::K3sAgentTokenFile] {
+            self.text(key, names::absolute_path);
+        }
+    }
+
+    fn refuse_state_inside_k3s_data(&mut self, state_dir: &Path, k3s: &K3sSettings) {
+        if state_dir.starts_with(&k3s.data_dir) {
+            let reason = "the ledger must outlive k3s's data: it cannot lie inside k3s.data-dir";
+            self.refuse(Key::StateDir, &state_dir.display().to_string(), reason);
+        }
     }
 
     /// The seeds and the listed founders, each once.
@@ -419,7 +441,7 @@ impl<'a> Checker<'a> {
 
     fn k3s(&mut self, secrets: Option<&Secrets>) -> Option<K3sSettings> {
         let version = self.text(Key::K3sVersion, names::k3s_version);
-        let is_version_explicit = self.merged.origin(Key::K3sVersion) != super::merge::SetBy::Default;
+        let is_version_explicit = self.is_explicit(Key::K3sVersion);
         let sources = self.list(Key::K3sSources, names::source);
         if self.merged.list(Key::K3sSources).is_empty() {
             self.refuse(Key::K3sSources, "[]", "at least one path or URL is needed to get k3s from");
@@ -439,18 +461,7 @@ impl<'a> Checker<'a> {
         let datastore = self.datastore();
         let server_config = self.check_k3s_flags(Key::K3sServerConfig);
         let agent_config = self.check_k3s_flags(Key::K3sAgentConfig);
-        let is_worker = self.merged.is_never_server();
-        // `k3s.allow-change` may list the flags that take a manual procedure to change, and configured flags that
-        // this Muster does not know, because they are newer.
-        let allow_change = self.list(Key::K3sAllowChange, |text| {
-            let names: Vec<&str> = procedures().map(|procedure| procedure.name()).collect();
-            let mut flags = server_config.keys().chain(agent_config.keys());
-            // A worker does not get the servers' flags, so it assumes that they use this one.
-            let is_used = is_worker || flags.any(|flag| plain_key(flag) == text);
-            let is_newer = owner_of_flag(text).is_none() && is_used;
-            ensure!(is_newer || names.contains(&text), "valid values are {}", names.join(", "));
-            Ok(text.to_owned())
-        });
+        let allow_change = self.allow_change(&server_config, &agent_config);
         Some(K3sSettings {
             allow_change,
             version: version?,
@@ -464,8 +475,7 @@ impl<'a> Checker<'a> {
             cluster_dns,
             cluster_domain: cluster_domain?,
             flannel_backend,
-            is_flannel_backend_explicit: self.merged.origin(Key::K3sFlannelBackend)
-                != super::merge::SetBy::Default,
+            is_flannel_backend_explicit: self.is_explicit(Key::K3sFlannelBackend),
             disable,
             tls_san,
             token: secrets.and_then(|secrets| secrets.k3s.clone()),
@@ -476,6 +486,29 @@ impl<'a> Checker<'a> {
             local_flags: Default::default(),
             local_tls_san: Vec::new(),
         })
+    }
+
+    /// `k3s.allow-change` may list the flags that take a manual procedure to change, and configured flags that
+    /// this Muster does not know, because they are newer.
+    fn allow_change(
+        &mut self,
+        server_config: &BTreeMap<String, serde_json::Value>,
+        agent_config: &BTreeMap<String, serde_json::Value>,
+    ) -> Vec<String> {
+        let is_worker = self.merged.is_never_server();
+        self.list(Key::K3sAllowChange, |text| {
+            let names: Vec<&str> = procedures().map(|procedure| procedure.name()).collect();
+            let mut flags = server_config.keys().chain(agent_config.keys());
+            // A worker does not get the servers' flags, so it assumes that they use this one.
+            let is_used = is_worker || flags.any(|flag| plain_key(flag) == text);
+            let is_newer = owner_of_flag(text).is_none() && is_used;
+            ensure!(is_newer || names.contains(&text), "valid values are {}", names.join(", "));
+            Ok(text.to_owned())
+        })
+    }
+
+    fn is_explicit(&self, key: Key) -> bool {
+        self.merged.origin(key) != super::merge::SetBy::Default
     }
 
     /// Checks a table of flags that are passed on to k3s. Flags that Muster manages are refused.

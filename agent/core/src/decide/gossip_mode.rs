@@ -42,31 +42,20 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
         return true;
     }
 
-    let gossips_now = !seen.peers.is_polling;
-    let has_no_role = seen.record.data == Data::None;
-    // In a large group, the waiting machines poll the few founders instead of all gossiping with each other.
-    let awaits_founders =
-        has_no_role && seen.record.certificate.is_none() && !settings.may_found(seen.node.address);
-    if awaits_founders && !settings.listed_founders.is_empty() {
-        let hears_founder = || seen.live().any(|claim| settings.gives_vote(claim.address));
-        let may_founders_still_boot = seen.age(seen.watch.muster_started_at) < FOUNDER_BOOT_TIMEOUT;
-        if may_founders_still_boot || (gossips_now && hears_founder()) {
-            return false;
-        }
+    if should_poll_founders(seen, settings) {
+        return false;
     }
 
-    let hears_server = || seen.live().any(|claim| claim.role == Role::Server);
+    let gossips_now = !seen.peers.is_polling;
+    let has_no_role = seen.record.data == Data::None;
     // If polls go unanswered, gossip until a server is found.
-    let has_found_server = gossips_now && hears_server();
+    let has_found_server = gossips_now && hears_server(seen);
     if seen.peers.are_polls_unanswered && !has_found_server {
         return true;
     }
     if settings.role == WantedRole::Agent {
-        // A worker never starts to gossip here, and stops once it has found a server. A worker that is a load balancer
-        // continues until the cluster has all its servers, because new servers are slow to notice a polling machine.
-        let servers = || seen.live().filter(|claim| claim.role == Role::Server).count();
-        let awaits_servers = settings.is_balancer && servers() < settings.servers;
-        return gossips_now && (!hears_server() || awaits_servers);
+        // A worker never starts to gossip here.
+        return gossips_now && should_worker_keep_gossiping(seen, settings);
     }
     if !gossips_now {
         // Start to gossip if the members ask for it, or as a possible founder, which every machine must see.
@@ -74,7 +63,31 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
         return seen.peers.is_invited || (has_no_role && is_possible_founder);
     }
     // Keep gossiping until this machine has a role and has found a server. After that, only the best spares continue.
-    has_no_role || !hears_server() || is_among_best_spares(seen, settings)
+    has_no_role || !hears_server(seen) || is_among_best_spares(seen, settings)
+}
+
+/// In a large group, the waiting machines poll the few listed founders instead of all gossiping with each other.
+fn should_poll_founders(seen: &Observed, settings: &Settings) -> bool {
+    let is_waiting = seen.record.data == Data::None && seen.record.certificate.is_none();
+    if !is_waiting || settings.may_found(seen.node.address) || settings.listed_founders.is_empty() {
+        return false;
+    }
+    let may_founders_still_boot = seen.age(seen.watch.muster_started_at) < FOUNDER_BOOT_TIMEOUT;
+    let gossips_now = !seen.peers.is_polling;
+    let hears_founder = || seen.live().any(|claim| settings.gives_vote(claim.address));
+    may_founders_still_boot || (gossips_now && hears_founder())
+}
+
+/// A worker stops once it has found a server. A worker that is a load balancer continues until the cluster has all
+/// its servers, because new servers are slow to notice a polling machine.
+fn should_worker_keep_gossiping(seen: &Observed, settings: &Settings) -> bool {
+    let servers = || seen.live().filter(|claim| claim.role == Role::Server).count();
+    let awaits_servers = settings.is_balancer && servers() < settings.servers;
+    !hears_server(seen) || awaits_servers
+}
+
+fn hears_server(seen: &Observed) -> bool {
+    seen.live().any(|claim| claim.role == Role::Server)
 }
 
 struct Spare<'a> {

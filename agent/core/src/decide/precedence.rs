@@ -62,29 +62,57 @@ pub(super) fn save(seen: &Observed, settings: &Settings, plan: &mut Plan) {
 /// The cluster to remember as prevailing. Nothing is remembered until both clusters have served at the same time.
 /// So a backup that was restored as a test, while the original was off, leaves no trace.
 fn find_prevailing(seen: &Observed, settings: &Settings) -> Option<LineagePosition> {
-    let record = &*seen.record;
-    let own = record.lineage_position()?;
-    let is_agent = record.role() == Some(Role::Agent);
-    if let Some(server) = find_server(record, &seen.peers, Precedence::Theirs) {
-        // An agent remembers nothing here: it has no floating address to give up, and may move to that cluster.
-        return if is_agent { None } else { lineage_position_of(server) };
+    let own = seen.record.lineage_position()?;
+    if seen.record.role() == Some(Role::Agent) {
+        find_prevailing_on_agent(seen, settings, own)
+    } else {
+        find_prevailing_on_server(seen, settings, &own)
+    }
+}
+
+/// A server remembers a cluster that prevails over its own, for as long as that cluster's servers may return.
+fn find_prevailing_on_server(
+    seen: &Observed,
+    settings: &Settings,
+    own: &LineagePosition,
+) -> Option<LineagePosition> {
+    if let Some(prevailing_server) = find_server(&seen.record, &seen.peers, Precedence::Theirs) {
+        return lineage_position_of(prevailing_server);
     }
 
-    // An agent that sees both clusters serve, and belongs to the prevailing one, remembers its own cluster. It then
-    // stays there while its servers reboot.
-    let is_agent_with_rival =
-        is_agent && seen.heard().any(|claim| claim.role == Role::Server && compare(record, claim).is_rival());
-    let has_server_with = |precedence| find_server(record, &seen.peers, precedence).is_some();
-    let both_serve = || has_server_with(Precedence::SameCluster) && has_server_with(Precedence::Ours);
-    if is_agent_with_rival && both_serve() {
-        return Some(own);
+    let remembered = seen.record.prevailing.as_deref()?;
+    let still_prevails = own.compare(remembered) == Precedence::Theirs;
+    (still_prevails && may_return(seen, settings, remembered)).then(|| remembered.clone())
+}
+
+/// An agent remembers that its own cluster prevails, so that it stays there while that cluster's servers reboot.
+fn find_prevailing_on_agent(
+    seen: &Observed,
+    settings: &Settings,
+    own: LineagePosition,
+) -> Option<LineagePosition> {
+    let record = &*seen.record;
+    let prevailing_rival_serves = find_server(record, &seen.peers, Precedence::Theirs).is_some();
+    if prevailing_rival_serves {
+        // The agent has no floating address to give up, and may move to that cluster, so it remembers nothing.
+        return None;
+    }
+
+    let knows_rival_server =
+        seen.heard().any(|claim| claim.role == Role::Server && compare(record, claim).is_rival());
+    if knows_rival_server {
+        let own_cluster_serves = find_server(record, &seen.peers, Precedence::SameCluster).is_some();
+        let yielding_rival_serves = find_server(record, &seen.peers, Precedence::Ours).is_some();
+        if own_cluster_serves && yielding_rival_serves {
+            return Some(own);
+        }
     }
 
     // Keep what the ledger remembers while it still matters, and while that cluster's servers may return.
     let remembered = record.prevailing.as_deref()?;
     let still_matters = match own.compare(remembered) {
         Precedence::Theirs => true,
-        Precedence::SameCluster => is_agent_with_rival,
+        Precedence::SameCluster => knows_rival_server,
         Precedence::Ours | Precedence::Unrelated => false,
     };
     (still_matters && may_return(seen, settings, remembered)).then(|| remembered.clone())
@@ -108,29 +136,37 @@ fn may_return(seen: &Observed, settings: &Settings, cluster: &LineagePosition) -
     servers.any(|server| !is_reset(server) && seen.age(seen.silent_since(server)) < grace)
 }
 
-/// Warns a restored cluster that its original serves again, or any cluster that the prevailing one is down and still
-/// has the right to the floating address. The original's own warning, `annulment-refused`, is made elsewhere.
+/// The warning that there are two clusters, if one is due.
 pub(super) fn warn(seen: &Observed, settings: &Settings) -> Option<Why> {
+    warn_that_original_serves(seen).or_else(|| warn_that_prevailing_cluster_is_down(seen, settings))
+}
+
+/// Warns a restored cluster that its original serves again. The original's own warning, `annulment-refused`, is made
+/// elsewhere.
+fn warn_that_original_serves(seen: &Observed) -> Option<Why> {
     let record = &*seen.record;
     let own = record.certificate.as_ref()?;
     let is_original = |claim: &&Claim| {
         let is_earlier = claim.certificate.as_ref().is_some_and(|theirs| theirs.era < own.era);
         claim.serves() && is_earlier && compare(record, claim).is_rival()
     };
+    let original = seen.live().find(is_original)?;
 
-    if let Some(original) = seen.live().find(is_original) {
-        let outcome = match compare(record, original) {
-            Precedence::Theirs => "The original gets the floating address and the bucket",
-            _ => "This cluster keeps the floating address",
-        };
-        let name = &original.name;
-        let detail = format!(
-            "this cluster was restored from a backup, and the original serves again on {name}. {outcome}"
-        );
-        let next = "both keep their data. Keep one of the two: docs/backups.md#if-the-original-returns";
-        return Some(Why::new(Rule::TwoClusters, detail, next));
-    }
+    let outcome = match compare(record, original) {
+        Precedence::Theirs => "The original gets the floating address and the bucket",
+        _ => "This cluster keeps the floating address",
+    };
+    let name = &original.name;
+    let detail = format!(
+        "this cluster was restored from a backup, and the original serves again on {name}. {outcome}"
+    );
+    let next = "both keep their data. Keep one of the two: docs/backups.md#if-the-original-returns";
+    Some(Why::new(Rule::TwoClusters, detail, next))
+}
 
+/// Warns that this cluster leaves the floating address to a prevailing cluster that does not serve at the moment.
+fn warn_that_prevailing_cluster_is_down(seen: &Observed, settings: &Settings) -> Option<Why> {
+    let record = &*seen.record;
     let is_prevailing_cluster_down =
         is_outranked(record, &seen.peers) && find_server(record, &seen.peers, Precedence::Theirs).is_none();
     if !is_prevailing_cluster_down || settings.floating_address.is_none() {

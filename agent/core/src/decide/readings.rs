@@ -25,6 +25,7 @@ use crate::ledger::Record;
 use crate::types::version::Version;
 use crate::types::{
     AdoptionStep, CaHash, ClusterId, Hazard, Instance, InstancesSeen, Instant, Known, LogEnd, MemberSeen,
+    NodeId,
 };
 
 /// The readings of one tick. [`Memory::observe`] copies most of them to [`Observed`], which describes them.
@@ -217,34 +218,52 @@ impl Memory {
         }
         track_since(&mut self.store_read_since, now, seen.permission.store.yes().is_some());
         seen.watch.store_read_since = self.store_read_since;
-        if self.adoption_step != seen.record.pending_adoption_step() {
-            self.adoption_step = seen.record.pending_adoption_step();
-            self.adoption_step_since = now;
-        }
+        self.track_adoption_step(&seen.record, now);
         heal.adoption.since = self.adoption_step_since;
 
+        self.add_healing_and_features(&mut seen, heal, readings.features, settings);
+        seen
+    }
+
+    /// Restarts the adoption's timer whenever its pending step changes.
+    fn track_adoption_step(&mut self, record: &Record, now: Instant) {
+        let step = record.pending_adoption_step();
+        if self.adoption_step != step {
+            self.adoption_step = step;
+            self.adoption_step_since = now;
+        }
+    }
+
+    /// Adds the healing facts and the features to `seen`. Each step may read what the earlier ones have added.
+    fn add_healing_and_features(
+        &mut self,
+        seen: &mut Observed,
+        mut heal: HealReadings,
+        features: Features,
+        settings: &Settings,
+    ) {
         let trial = heal.trial.take();
-        let pause = self.pause.observe(&seen, heal.requests.pause.as_ref(), heal.now_unix);
-        *Arc::make_mut(&mut seen.heal) = HealSeen { pause, ..heal.interpret(&seen) };
-        self.add_features(&mut seen, readings.features);
+        let pause = self.pause.observe(seen, heal.requests.pause.as_ref(), heal.now_unix);
+        *Arc::make_mut(&mut seen.heal) = HealSeen { pause, ..heal.interpret(seen) };
+
+        self.add_features(seen, features);
         if seen.condition.revision.must_restart_now {
             Arc::make_mut(&mut seen.heal).restart.settings.runs_failed_settings = true;
         }
         if let Some(trial) = trial {
-            self.advance_trials(&mut seen, trial);
+            self.advance_trials(seen, trial);
         }
-        self.add_healing_ages(&mut seen, settings);
+        self.add_healing_ages(seen, settings);
 
         // Forget this machine's own drain once pods may return, because it is then no longer empty.
         if !seen.needs_own_drain() {
             Arc::make_mut(&mut seen.heal).drained.take_if(|name| *name == seen.node.name);
         }
-        if is_on_trial(&seen) {
+        if is_on_trial(seen) {
             self.watcher.reset_not_serving_timer(&mut seen.watch);
         }
-        let stalled = self.stalls.observe(&seen);
+        let stalled = self.stalls.observe(seen);
         Arc::make_mut(&mut seen.heal).restart.stalled = stalled;
-        seen
     }
 
     /// Advances the health checks that follow a restart of k3s, and adds their state to `seen`.
@@ -289,27 +308,17 @@ impl Readings {
 
 impl HealReadings {
     fn interpret(self, seen: &Observed) -> HealSeen {
-        let mut survey = self.survey;
+        let node_identity = self.node_identity();
+        let order = self.order_to_obey(seen);
         // Only a serving server refreshes the survey. Otherwise keep only `turn`, the Lease for restarts.
-        if !super::tasks::surveys(seen) {
-            survey = SurveyReading { turn: survey.turn, ..Default::default() };
-        }
+        let survey = if super::tasks::surveys(seen) {
+            self.survey
+        } else {
+            SurveyReading { turn: self.survey.turn, ..Default::default() }
+        };
         let is_member = seen.record.is_member_server();
         let (log_end, is_voter_in_log) = self.log_end_and_vote;
-        let node_identity = match self.node.as_ref() {
-            // `Absent` would mean that the Node lacks Muster's identity, so a missing Node is `Unknown`.
-            Known::Absent => Known::unknown("this node's Node", "there is none"),
-            node => node.and_then(|node| {
-                node.identity.as_ref().and_then(|text| text.parse().ok()).map_or(Known::Absent, Known::Yes)
-            }),
-        };
-        // A spare ignores an order to become a server unless an admission policy keeps agents from forging it. Servers
-        // before 0.8 install no such policy, so their orders are obeyed anyway. Otherwise they could never be replaced.
-        let order = if self.has_unprotected_promotion && seen.view().servers_predate(Version::V0_8) {
-            Some(Order::Server)
-        } else {
-            self.node.yes().and_then(|node| node.order)
-        };
+
         HealSeen {
             lease: survey.lease,
             turn: survey.turn,
@@ -345,6 +354,26 @@ impl HealReadings {
             server_verdicts: None,
             pause: None,
         }
+    }
+
+    /// The identity that Muster has written on this machine's Node.
+    fn node_identity(&self) -> Known<NodeId> {
+        match self.node.as_ref() {
+            // `Absent` would mean that the Node lacks Muster's identity, so a missing Node is `Unknown`.
+            Known::Absent => Known::unknown("this node's Node", "there is none"),
+            node => node.and_then(|node| {
+                node.identity.as_ref().and_then(|text| text.parse().ok()).map_or(Known::Absent, Known::Yes)
+            }),
+        }
+    }
+
+    /// A spare ignores an order to become a server unless an admission policy keeps agents from forging it. Servers
+    /// before 0.8 install no such policy, so their orders are obeyed anyway. Otherwise they could never be replaced.
+    fn order_to_obey(&self, seen: &Observed) -> Option<Order> {
+        if self.has_unprotected_promotion && seen.view().servers_predate(Version::V0_8) {
+            return Some(Order::Server);
+        }
+        self.node.yes().and_then(|node| node.order)
     }
 }
 

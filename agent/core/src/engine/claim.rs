@@ -35,6 +35,28 @@ pub fn build_claim(
     record: &Record,
     extra: OwnFacts,
 ) -> Claim {
+    let mut claim = build_core_claim(seen, settings, plan, record, extra);
+    if record.restores_alone() {
+        crate::decide::founding::alone::hide_founding(&mut claim);
+    }
+    for feature in seen.features.iter() {
+        feature.claim(seen.view(), &mut claim);
+    }
+    // The features may have added to `restart`, which must stay empty outside a cluster.
+    if record.role().is_none() {
+        claim.restart = RestartClaim::default();
+    }
+    claim
+}
+
+/// The claim before the features add their parts.
+fn build_core_claim(
+    seen: &Observed,
+    settings: &Settings,
+    plan: &Plan,
+    record: &Record,
+    extra: OwnFacts,
+) -> Claim {
     let role = claimed_role(record);
     let is_server = role == Role::Server;
     let is_failing_server = is_server && !seen.k3s.serves();
@@ -43,7 +65,7 @@ pub fn build_claim(
     // This machine's request to the other machines.
     let asks = plan.asks;
     let settings_verdict = new_settings::judge(seen, settings);
-    let mut claim = Claim {
+    Claim {
         v: 1,
         owner: seen.node.id.clone(),
         generation: seen.node.generation,
@@ -110,19 +132,7 @@ pub fn build_claim(
             Some(request) => request.rule().into(),
             None => blocking_rule(plan),
         },
-    };
-
-    if record.restores_alone() {
-        crate::decide::founding::alone::hide_founding(&mut claim);
     }
-    for feature in seen.features.iter() {
-        feature.claim(seen.view(), &mut claim);
-    }
-    // The features may have added to `restart`, which must stay empty outside a cluster.
-    if record.role().is_none() {
-        claim.restart = RestartClaim::default();
-    }
-    claim
 }
 
 pub(super) fn claimed_role(record: &Record) -> Role {

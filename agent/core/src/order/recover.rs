@@ -37,15 +37,17 @@ fn explain_not_serving(status: &Status) -> Blocker {
     blocker.on_machine(&status.node.name)
 }
 
+/// The steps of a recovery, and their indexes.
+const STEPS: [&str; 3] =
+    ["Inform the other machines", "Start the cluster on this server", "Let the others join"];
+const INFORM: usize = 0;
+const START: usize = 1;
+const JOIN: usize = 2;
+
 /// The receipt of `muster recover`. Recoveries are numbered, and `after` is the last number before this order.
 /// `record` is the surviving server's ledger, if it can be read.
 /// `is_requested` says whether the request still exists; it expires after some minutes.
 pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_requested: bool) -> Receipt {
-    const STEPS: [&str; 3] =
-        ["Inform the other machines", "Start the cluster on this server", "Let the others join"];
-    const INFORM: usize = 0;
-    const START: usize = 1;
-    const JOIN: usize = 2;
     let id = OrderId::new(OrderKind::Recover, after.saturating_add(1));
     let refusal = find_refusal(status, &[Rule::RecoveryRefused, Rule::RecoveryResetFailed]);
 
@@ -68,17 +70,26 @@ pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_re
         return Receipt::new(id, State::Refused(blocker.with_advice("see muster status")));
     }
     if !record.is_member_server() || status.phase != Phase::Serving {
-        // The first step lasts until the other servers have stopped k3s (are "fenced").
-        let fence_wait = find_own_blocker(status, Cause::Machine, &[Rule::RecoveryWaitsForFence]);
-        let current_step = if fence_wait.is_some() { INFORM } else { START };
-        let steps = Step::sequence(&STEPS, current_step, describe_work(status));
-        // Until the step `Starting`, k3s is not meant to be ready, so that is no blocker.
-        let is_resetting =
-            matches!(record.data, Data::Recovering { ref step, .. } if *step != RecoveryStep::Starting);
-        let start_wait = if is_resetting { None } else { Some(explain_not_serving(status)) };
-        return Receipt::from_steps(id, steps, refusal.or(fence_wait).or(start_wait));
+        return read_survivor_start(id, status, record, refusal);
     }
+    read_rejoining(id, status, refusal)
+}
 
+/// The receipt of a recovery that has begun, while the surviving server does not serve yet.
+fn read_survivor_start(id: OrderId, status: &Status, record: &Record, refusal: Option<Blocker>) -> Receipt {
+    // The first step lasts until the other servers have stopped k3s (are "fenced").
+    let fence_wait = find_own_blocker(status, Cause::Machine, &[Rule::RecoveryWaitsForFence]);
+    let current_step = if fence_wait.is_some() { INFORM } else { START };
+    let steps = Step::sequence(&STEPS, current_step, describe_work(status));
+    // Until the step `Starting`, k3s is not meant to be ready, so that is no blocker.
+    let is_resetting =
+        matches!(record.data, Data::Recovering { ref step, .. } if *step != RecoveryStep::Starting);
+    let start_wait = if is_resetting { None } else { Some(explain_not_serving(status)) };
+    Receipt::from_steps(id, steps, refusal.or(fence_wait).or(start_wait))
+}
+
+/// The receipt once the surviving server serves. The recovery is done when no machine is still rejoining.
+fn read_rejoining(id: OrderId, status: &Status, refusal: Option<Blocker>) -> Receipt {
     let is_rejoining =
         |machine: &StatusPeer| machine.live && !machine.serves() && machine.phase != Phase::Parked;
     let rejoining = Vec::from_iter(status.machines().into_iter().filter(is_rejoining));

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::Status;
 use super::headline::{ClusterSummary, SilentMachine};
+use super::{Status, StatusBackup};
 use crate::gossip::Role;
 use crate::order::leave::find_lasting_blocker;
 use crate::profile::{Blocks, row};
@@ -468,45 +468,77 @@ fn add_backup_findings(status: &Status, context: &FindingContext, found: &mut Ve
         }
         return;
     };
-    let age = |unix: i64| Duration::from_secs(context.now_unix.saturating_sub(unix).max(0).unsigned_abs());
-    let backup_age = age(backup.taken_unix);
+
+    let backup_age = backup_event_age(context, backup.taken_unix);
     if backup_age > max_age {
         let detail = format!("the newest backup is {} old", format_duration(backup_age.as_secs()));
         let why = Why::new(Rule::BackupLate, detail, next);
         found.push(finding(FixedBy::You, Some(backup_age.as_secs()), why));
     }
-    // Other machines copy a new backup within seconds, so a single copy after half an interval is a fault.
-    let has_live_peers = status.peers.iter().any(|peer| peer.live);
-    let has_one_copy = !backup.stored && backup.on.len() < 2;
-    if has_live_peers && has_one_copy && backup_age > interval / 2 {
-        let detail =
-            format!("only {} has the newest backup", backup.on.first().map_or("one machine", |on| on));
-        let next = "open TCP 7846 between the machines, or keep backups in a bucket";
-        let why = Why::new(Rule::BackupOnOneMachine, detail, next);
-        found.push(finding(FixedBy::You, Some(backup_age.as_secs()), why));
-    }
+    found.extend(find_uncopied_backup(status, backup, backup_age, interval));
     if status.vitals.datastore.is_some() {
         // With an external database a backup holds only files, so it needs no test restore.
         return;
     }
-    if status.wanted.servers == 1 && status.peers.is_empty() && !backup.stored {
-        let detail = "Muster keeps all backups on this machine, so they are lost with it";
-        let next = "regularly save one on another computer: muster backup save --to FILE";
-        found.push(finding(FixedBy::Nobody, None, Why::new(Rule::BackupOnOneMachine, detail, next)));
+    found.extend(find_backups_on_sole_machine(status, backup));
+    found.extend(find_untested_backup(context, backup, time_in_phase));
+}
+
+/// How long ago a backup was taken, verified or tested. A time in the future counts as now.
+fn backup_event_age(context: &FindingContext, unix: i64) -> Duration {
+    Duration::from_secs(context.now_unix.saturating_sub(unix).max(0).unsigned_abs())
+}
+
+/// Other machines copy a new backup within seconds, so a single copy after half an interval is a fault.
+fn find_uncopied_backup(
+    status: &Status,
+    backup: &StatusBackup,
+    backup_age: Duration,
+    interval: Duration,
+) -> Option<Finding> {
+    let has_live_peers = status.peers.iter().any(|peer| peer.live);
+    let has_one_copy = !backup.stored && backup.on.len() < 2;
+    let is_copy_overdue = has_live_peers && has_one_copy && backup_age > interval / 2;
+    if !is_copy_overdue {
+        return None;
     }
-    let since_drill = backup.drilled_unix.map_or(time_in_phase, age);
-    let is_verified = backup.verified_unix.is_some_and(|at| age(at) <= DRILL_DEADLINE);
-    if since_drill > DRILL_DEADLINE && is_verified {
+    let detail = format!("only {} has the newest backup", backup.on.first().map_or("one machine", |on| on));
+    let next = "open TCP 7846 between the machines, or keep backups in a bucket";
+    let why = Why::new(Rule::BackupOnOneMachine, detail, next);
+    Some(finding(FixedBy::You, Some(backup_age.as_secs()), why))
+}
+
+fn find_backups_on_sole_machine(status: &Status, backup: &StatusBackup) -> Option<Finding> {
+    let is_sole_machine = status.wanted.servers == 1 && status.peers.is_empty();
+    if !is_sole_machine || backup.stored {
+        return None;
+    }
+    let detail = "Muster keeps all backups on this machine, so they are lost with it";
+    let next = "regularly save one on another computer: muster backup save --to FILE";
+    Some(finding(FixedBy::Nobody, None, Why::new(Rule::BackupOnOneMachine, detail, next)))
+}
+
+/// Reports an overdue test restore (drill). If there never was one, the deadline counts from the start of the phase.
+fn find_untested_backup(
+    context: &FindingContext,
+    backup: &StatusBackup,
+    time_in_phase: Duration,
+) -> Option<Finding> {
+    let since_drill = backup.drilled_unix.map_or(time_in_phase, |at| backup_event_age(context, at));
+    if since_drill <= DRILL_DEADLINE {
+        return None;
+    }
+
+    let is_verified = backup.verified_unix.is_some_and(|at| backup_event_age(context, at) <= DRILL_DEADLINE);
+    if is_verified {
         let detail =
             "no machine can start k3s on a backup, so Muster only verifies its checksums and its database";
         let next = "to see what the full test needs: muster backup drill latest";
-        found.push(finding(FixedBy::Nobody, None, Why::new(Rule::BackupUntried, detail, next)));
-    } else if since_drill > DRILL_DEADLINE {
-        let detail = format!("no backup has been tested for {}", format_duration(since_drill.as_secs()));
-        let next = "run muster backup drill latest";
-        let why = Why::new(Rule::BackupUntried, detail, next);
-        found.push(finding(FixedBy::You, Some(since_drill.as_secs()), why));
+        return Some(finding(FixedBy::Nobody, None, Why::new(Rule::BackupUntried, detail, next)));
     }
+    let detail = format!("no backup has been tested for {}", format_duration(since_drill.as_secs()));
+    let why = Why::new(Rule::BackupUntried, detail, "run muster backup drill latest");
+    Some(finding(FixedBy::You, Some(since_drill.as_secs()), why))
 }
 
 #[cfg(test)]

@@ -269,24 +269,18 @@ impl RevisionKeeper {
         if is_recheck_due && self.stored.is_some() && !store.is_saved() {
             store.save(self.stored.as_ref())?;
         }
-        let empty_revision = Revision::default();
-        let in_force = self.stored.as_ref().map_or(&empty_revision, Revisions::in_force);
         // Also place the files on every tick while joining, because the machine may have just moved them aside.
-        if is_recheck_due || (seen.record.data == Data::None && !in_force.files.is_empty()) {
-            store.place_files(in_force)?;
-            self.files_placed_at = Some(seen.now);
+        let has_files = self.stored.as_ref().is_some_and(|stored| !stored.in_force().files.is_empty());
+        let is_joining_with_files = seen.record.data == Data::None && has_files;
+        if is_recheck_due || is_joining_with_files {
+            self.place_files_in_force(seen.now, store)?;
         }
 
-        // Load changed values, by a restart of Muster if they cannot be switched in place.
-        let imported = self.stored.as_ref().and_then(|stored| stored.imported.as_ref());
-        if in_force.values != self.running_values || imported != self.running_import.as_ref() {
-            let has_switched = self.reloads_at.is_none() && store.switch_to(in_force);
-            if !has_switched {
-                self.schedule_reload(seen);
-                return Ok(());
-            }
-            self.running_values.clone_from(&in_force.values);
-            self.running_import = imported.cloned();
+        // Values that cannot be switched in place are loaded by a restart of Muster.
+        let runs_values_in_force = self.switch_values_in_place(store);
+        if !runs_values_in_force {
+            self.schedule_reload(seen);
+            return Ok(());
         }
         self.reloads_at = None;
 
@@ -298,7 +292,44 @@ impl RevisionKeeper {
         if !self.is_applying_change() {
             self.is_untouched = true;
         }
+        self.end_change_if_decided(seen, store)
+    }
 
+    fn place_files_in_force<S: RevisionStore>(
+        &mut self,
+        now: Instant,
+        store: &mut S,
+    ) -> Result<(), S::Error> {
+        let empty_revision = Revision::default();
+        let in_force = self.stored.as_ref().map_or(&empty_revision, Revisions::in_force);
+        store.place_files(in_force)?;
+        self.files_placed_at = Some(now);
+        Ok(())
+    }
+
+    /// Tries to switch the running Muster to the values in force, if they differ. Returns whether it now runs them.
+    fn switch_values_in_place<S: RevisionStore>(&mut self, store: &mut S) -> bool {
+        let empty_revision = Revision::default();
+        let in_force = self.stored.as_ref().map_or(&empty_revision, Revisions::in_force);
+        let imported = self.stored.as_ref().and_then(|stored| stored.imported.as_ref());
+        if in_force.values == self.running_values && imported == self.running_import.as_ref() {
+            return true;
+        }
+
+        let has_switched = self.reloads_at.is_none() && store.switch_to(in_force);
+        if has_switched {
+            self.running_values.clone_from(&in_force.values);
+            self.running_import = imported.cloned();
+        }
+        has_switched
+    }
+
+    /// Lets the rollout observe the change, and saves the change as ended once its result is known.
+    fn end_change_if_decided<S: RevisionStore>(
+        &mut self,
+        seen: View<'_>,
+        store: &mut S,
+    ) -> Result<(), S::Error> {
         let Some(stored) = &self.stored else { return Ok(()) };
         let Some(result) = self.rollout.observe(seen, &self.claim, stored) else { return Ok(()) };
         let ended = stored.clone().end(result);

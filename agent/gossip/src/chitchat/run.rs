@@ -102,6 +102,7 @@ struct Driver {
     logged_counters: GossipCounters,
 }
 
+/// Starts chitchat, and gossips until it must stop or start polling.
 pub(crate) async fn run(
     run: Run,
     wire: Arc<dyn Wire>,
@@ -112,46 +113,17 @@ pub(crate) async fn run(
     let mut poll_messages = shared.poll_queue.lock().await;
     // Becomes false when this node switches to polling.
     let mut should_gossip = shared.gossips.subscribe();
-    let transport = SealedTransport { state: Arc::clone(&shared.transport), wire };
-    let config = config(&run);
-    let own_id = config.chitchat_id.clone();
-    let values = match shared.published() {
-        Some(published) => Vec::from(published.values.map(|(key, value)| (key.to_owned(), value))),
-        None => Vec::new(),
-    };
-    let handle = match spawn_chitchat(config, values, &transport).await {
-        Ok(handle) => handle,
-        Err(error) => return Ended::NotStarted(error),
-    };
-    drop(transport);
-    shared.transport.sealer().set_mark(incarnation_of(&own_id));
-    let now = Instant::now();
-    let mut driver = Driver {
-        chitchat: handle.chitchat(),
-        rounds: ExtraRounds::new(now, shared.interval),
-        detector: FailureDetector::new(shared.interval),
-        idle: Idle::new(now, shared.interval),
-        detector_due_at: None,
-        next_pings_at: now,
-        refreshed_at: now,
-        dice: Dice(run.seed),
-        run,
-        handle,
-        own_id,
-        read_versions: HashMap::new(),
-        known_ids: HashSet::new(),
-        live_addresses: HashSet::new(),
-        ticks: 0,
-        reminder_count: 0,
-        renewal: SessionRenewal::new(system::now(), system::wall_milliseconds()),
-        drops_logged_at: now,
-        logged_counters: *shared.transport.counters(),
+
+    let mut driver = match Driver::start(run, wire).await {
+        Ok(driver) => driver,
+        Err(cause) => return cause,
     };
     let ended = driver.handle.termination_watcher();
     tokio::pin!(ended);
     let mut interval = tokio::time::interval(shared.interval);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     driver.greet_remembered(FANOUT);
+
     loop {
         if !*should_gossip.borrow_and_update() {
             let _ = driver.handle.shutdown().await;
@@ -223,6 +195,44 @@ fn config(run: &Run) -> ChitchatConfig {
 }
 
 impl Driver {
+    /// Spawns chitchat's task with the values that this node has published, and starts to answer pings.
+    async fn start(run: Run, wire: Arc<dyn Wire>) -> Result<Self, Ended> {
+        let shared = Arc::clone(&run.shared);
+        let transport = SealedTransport { state: Arc::clone(&shared.transport), wire };
+        let config = config(&run);
+        let own_id = config.chitchat_id.clone();
+        let values = match shared.published() {
+            Some(published) => Vec::from(published.values.map(|(key, value)| (key.to_owned(), value))),
+            None => Vec::new(),
+        };
+        let handle = spawn_chitchat(config, values, &transport).await.map_err(Ended::NotStarted)?;
+        drop(transport);
+        shared.transport.sealer().set_mark(incarnation_of(&own_id));
+
+        let now = Instant::now();
+        Ok(Self {
+            chitchat: handle.chitchat(),
+            rounds: ExtraRounds::new(now, shared.interval),
+            detector: FailureDetector::new(shared.interval),
+            idle: Idle::new(now, shared.interval),
+            detector_due_at: None,
+            next_pings_at: now,
+            refreshed_at: now,
+            dice: Dice(run.seed),
+            run,
+            handle,
+            own_id,
+            read_versions: HashMap::new(),
+            known_ids: HashSet::new(),
+            live_addresses: HashSet::new(),
+            ticks: 0,
+            reminder_count: 0,
+            renewal: SessionRenewal::new(system::now(), system::wall_milliseconds()),
+            drops_logged_at: now,
+            logged_counters: *shared.transport.counters(),
+        })
+    }
+
     /// Writes this node's values into its gossip state, and sends changes at once.
     async fn publish(&mut self) -> Result<(), Ended> {
         let Some(published) = self.run.shared.published() else { return Ok(()) };

@@ -96,22 +96,12 @@ pub(crate) async fn run(
         Err(error) => return Ended::NotStarted(error),
     };
     drop(transport);
+
     let mut renewal = SessionRenewal::new(system::now(), system::wall_milliseconds());
-    let mut poller = MemberPoller {
-        shared: Arc::clone(&shared),
-        dice: Dice(run.seed),
-        discovered: VecDeque::new(),
-        open_polls: BTreeMap::new(),
-        repeats: BTreeMap::new(),
-        next_poll_at: Instant::now(),
-        round_robin: 0,
-        failures_in_a_row: 0,
-        interval: BUSY_INTERVAL,
-        gossip_fallback_at: Instant::now(),
-    };
-    poller.gossip_fallback_at = Instant::now() + poller.jittered(FIRST_GOSSIP_FALLBACK);
+    let mut poller = MemberPoller::new(Arc::clone(&shared), Dice(run.seed));
     // Report to the servers now. Otherwise those that knew this machine from gossip would miss it until polled.
     poller.announce_claim().await;
+
     loop {
         if *should_gossip.borrow_and_update() {
             return Ended::ModeSwitched;
@@ -127,8 +117,8 @@ pub(crate) async fn run(
             },
             Some(poll_message) = poll_queue.recv() => {
                 let (from, ..) = poll_message;
-                let is_member = false;
-                if let Some(reply) = shared.handle_poll_message(&poll_message, is_member).await {
+                let is_gossiping = false;
+                if let Some(reply) = shared.handle_poll_message(&poll_message, is_gossiping).await {
                     poller.handle_reply(from, &reply).await;
                 }
             }
@@ -145,6 +135,24 @@ pub(crate) async fn run(
 }
 
 impl MemberPoller {
+    fn new(shared: Arc<GossipState>, dice: Dice) -> Self {
+        let mut poller = Self {
+            shared,
+            dice,
+            discovered: VecDeque::new(),
+            open_polls: BTreeMap::new(),
+            repeats: BTreeMap::new(),
+            next_poll_at: Instant::now(),
+            round_robin: 0,
+            failures_in_a_row: 0,
+            interval: BUSY_INTERVAL,
+            gossip_fallback_at: Instant::now(),
+        };
+        // The jitter comes from the poller's own dice, so this deadline is set last.
+        poller.gossip_fallback_at = Instant::now() + poller.jittered(FIRST_GOSSIP_FALLBACK);
+        poller
+    }
+
     /// When the next poll is due or the first open one times out.
     fn next_deadline(&self) -> Instant {
         self.open_polls.values().map(|poll| poll.times_out_at).fold(self.next_poll_at, Instant::min)

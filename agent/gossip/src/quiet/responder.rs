@@ -97,6 +97,7 @@ impl GossipState {
             Recognition::Unknown => reply.tell = true,
             Recognition::Conflicting(value) => reply.values.push((CLAIM.to_owned(), value.to_string())),
         }
+        // From the claim of a twin, the client learns that it was cloned or rolled back.
         if let Some(client_claim) = &client_claim
             && let Some(twin) = find_newer_twin(&members, client_claim, poll.digest)
         {
@@ -105,14 +106,7 @@ impl GossipState {
 
         if let Some(published) = self.published() {
             let [(_, signed_claim), (_, parameters)] = published.values;
-            let digest = digest_of_value(&signed_claim);
-            reply.list.push(ListedMachine { digest, at: self.address, quiet: !gossips });
-            // `poll.have` has the digests of the claims that the client already has.
-            if !poll.have.contains(&digest) {
-                // The responder's own claim must be the first value.
-                reply.values.insert(0, (CLAIM.to_owned(), signed_claim));
-                reply.values.push((PARAMETERS.to_owned(), parameters));
-            }
+            self.add_own_machine(&mut reply, signed_claim, parameters, poll);
             // `come` is the invitation to gossip.
             if gossips && let Some(client_claim) = &client_claim {
                 reply.come = self.try_invite(now, client_claim, &published.claim, &members);
@@ -123,14 +117,30 @@ impl GossipState {
         machines.extend(possible_clones);
         add_machines(&mut reply, &machines, poll);
 
-        // `same` tells the client that it is up to date, so the list can be left out.
-        let listed: BTreeSet<u64> = reply.list.iter().map(|machine| machine.digest).collect();
-        let known_to_client: BTreeSet<u64> = poll.have.iter().copied().collect();
-        if reply.values.is_empty() && listed == known_to_client {
+        if is_client_up_to_date(&reply, poll) {
+            // `same` tells the client so, and takes the place of the list.
             reply.same = true;
             reply.list.clear();
         }
         reply.signed(&self.cluster, signer)
+    }
+
+    /// Lists this machine in the reply, and adds its claim and its parameters if the client lacks the claim.
+    fn add_own_machine(
+        &self,
+        reply: &mut PollReply,
+        signed_claim: String,
+        parameters: String,
+        poll: &PollRequest,
+    ) {
+        let digest = digest_of_value(&signed_claim);
+        reply.list.push(ListedMachine { digest, at: self.address, quiet: reply.quiet });
+        let client_has_claim = poll.have.contains(&digest);
+        if !client_has_claim {
+            // The responder's own claim must be the first value.
+            reply.values.insert(0, (CLAIM.to_owned(), signed_claim));
+            reply.values.push((PARAMETERS.to_owned(), parameters));
+        }
     }
 
     /// Invites a client that may become a server to gossip, if too few spares do. Returns whether it is invited.
@@ -192,4 +202,11 @@ fn add_machines(reply: &mut PollReply, machines: &[SignedMember], poll: &PollReq
         }
         reply.values.push((CLAIM.to_owned(), machine.value.to_string()));
     }
+}
+
+/// Whether the reply has no values for the client, and lists exactly the claims that the client already has.
+fn is_client_up_to_date(reply: &PollReply, poll: &PollRequest) -> bool {
+    let listed: BTreeSet<u64> = reply.list.iter().map(|machine| machine.digest).collect();
+    let known_to_client: BTreeSet<u64> = poll.have.iter().copied().collect();
+    reply.values.is_empty() && listed == known_to_client
 }

@@ -244,16 +244,28 @@ impl Sealer {
             return Opened::Unreadable;
         };
 
-        // These kinds have their own checks instead of the replay window. When two nodes contact each other at once, a
-        // peer's resent message can overtake that peer's challenge, and the window would then reject the challenge.
+        // The kinds named here have their own checks instead of the replay window. When two nodes contact each other at
+        // once, a peer's resent message can overtake its challenge, and the window would then reject the challenge.
         match received.kind {
-            KIND_CHALLENGE => return self.answer_challenge(now, from, &received, out),
-            KIND_PROBE => return self.answer_probe(now, from, &received, out),
-            KIND_ANSWER => return self.read_answer(now, from, &received),
-            KIND_RETIRED | KIND_RETIRED_BY_ORPHAN => return self.read_refusal(&received),
-            _ => {}
+            KIND_CHALLENGE => self.answer_challenge(now, from, &received, out),
+            KIND_PROBE => self.answer_probe(now, from, &received, out),
+            KIND_ANSWER => self.read_answer(now, from, &received),
+            KIND_RETIRED | KIND_RETIRED_BY_ORPHAN => self.read_refusal(&received),
+            _ => self.receive_in_session(now, from, &received, out),
         }
+    }
 
+    /// Handles a decrypted datagram that needs a session. A replay is dropped, and the sender must either have a
+    /// session at this address, or establish one by answering a challenge.
+    fn receive_in_session(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        received: &Unsealed<'_>,
+        out: &mut Vec<Datagram>,
+    ) -> Opened {
+        let Unsealed { sender, counter, .. } = *received;
+        let (_, session_id) = sender;
         let session = self.sessions.get(&sender);
         let is_replay = session.is_some_and(|session| !session.window.is_fresh(sequence(counter)));
         if is_replay {
@@ -267,17 +279,17 @@ impl Sealer {
             return match received.kind {
                 // Only established sessions send these kinds, so a challenge would be useless.
                 KIND_MISSING | KIND_PING | KIND_PONG | KIND_ALARM => Opened::Dropped,
-                _ => self.challenge(now, from, &received, out),
+                _ => self.challenge(now, from, received, out),
             };
         }
         self.admit(now, sender, from, counter);
 
         match received.kind {
             KIND_MISSING => self.resend_missing(now, from, received.body, out),
-            KIND_PING => self.answer_ping(from, &received, out),
-            KIND_PONG => self.read_pong(now, &received),
+            KIND_PING => self.answer_ping(from, received, out),
+            KIND_PONG => self.read_pong(now, received),
             KIND_ALARM => Opened::Alarm,
-            _ => self.deliver(now, &received),
+            _ => self.deliver(now, received),
         }
     }
 

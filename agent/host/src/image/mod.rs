@@ -196,6 +196,27 @@ fn seal_with_sync(
     sync: impl FnOnce(&ImageTree) -> Result<(), TreeError>,
 ) -> Result<SealReport, ImageError> {
     let opened = OpenImage::of(options)?;
+    ensure_safe_to_seal(&opened, options)?;
+
+    let (done, failed) = fix_violations(&opened);
+    let synced = sync(&opened.tree);
+
+    let mut verified = opened.verify(&failed);
+    if let Err(error) = synced {
+        verified.findings.push(ImageFinding {
+            row: "sync",
+            class: Class::Secret,
+            path: PathBuf::from("/"),
+            more: 0,
+            what: chain(&error),
+            next: "what was removed may come back after a power cut: fix the disk and seal again".to_owned(),
+        });
+    }
+    Ok(SealReport { done, verified })
+}
+
+/// Fails if the running processes forbid sealing this tree, or if a part of it is also mounted elsewhere.
+fn ensure_safe_to_seal(opened: &OpenImage, options: &ImageOptions) -> Result<(), ImageError> {
     let processes = list_processes(Path::new("/proc"), opened.tree.device_and_inode()?)
         .map_err(|source| ImageError::Machine { what: "/proc", source })?;
     if let Some(reason) =
@@ -206,7 +227,11 @@ fn seal_with_sync(
     if let Some(path) = opened.mounts.shared.first() {
         return Err(ImageError::Shared { path: path.clone() });
     }
+    Ok(())
+}
 
+/// Scans the image and acts on each violation. Returns all changes made, and those that failed in the last scan.
+fn fix_violations(opened: &OpenImage) -> (Vec<SealedPath>, Vec<FailedChange>) {
     let mut done = Vec::new();
     let mut failed = Vec::new();
     // Repeat until nothing changes, because one removal, such as that of a link to a directory, can enable
@@ -225,20 +250,7 @@ fn seal_with_sync(
             break;
         }
     }
-    let synced = sync(&opened.tree);
-
-    let mut verified = opened.verify(&failed);
-    if let Err(error) = synced {
-        verified.findings.push(ImageFinding {
-            row: "sync",
-            class: Class::Secret,
-            path: PathBuf::from("/"),
-            more: 0,
-            what: chain(&error),
-            next: "what was removed may come back after a power cut: fix the disk and seal again".to_owned(),
-        });
-    }
-    Ok(SealReport { done, verified })
+    (done, failed)
 }
 
 /// Removes or replaces a violation's path. `None` if the violation is only reported.

@@ -84,20 +84,7 @@ fn plan_fstab_edit(facts: &HostFacts, result: &mut RowResult, details: &mut Vec<
         ));
         return false;
     };
-    let mut swap_lines = Vec::new();
-    let mut diff_lines = Vec::new();
-    let mut malformed_lines = Vec::new();
-    for (number, (_, text)) in fstab_lines(content.bytes()).enumerate() {
-        match classify_fstab_line(&text) {
-            FstabLine::Swap(spec) => {
-                swap_lines.push(format!("line {} ({spec})", number + 1));
-                let line = text.trim_end();
-                diff_lines.extend([format!("-{line}"), format!("+{}{line}", render::FSTAB_MARK)]);
-            }
-            FstabLine::Malformed => malformed_lines.push(format!("line {}", number + 1)),
-            FstabLine::Comment | FstabLine::Other => {}
-        }
-    }
+    let FstabScan { swap_lines, diff_lines, malformed_lines } = scan_fstab(content);
     if !malformed_lines.is_empty() {
         result.findings.push((
             HostVerdict::Unknown,
@@ -111,6 +98,7 @@ fn plan_fstab_edit(facts: &HostFacts, result: &mut RowResult, details: &mut Vec<
     if swap_lines.is_empty() {
         return false;
     }
+
     let swap_lines = abbreviate_list(&swap_lines);
     details.push(format!("{FSTAB} has {swap_lines}"));
     result.steps.push(HostAct::PutFile {
@@ -126,6 +114,33 @@ fn plan_fstab_edit(facts: &HostFacts, result: &mut RowResult, details: &mut Vec<
         lines: diff_lines,
     });
     true
+}
+
+#[derive(Default)]
+struct FstabScan {
+    /// The swap entries, each as "line 3 (/dev/sda2)".
+    swap_lines: Vec<String>,
+    /// The diff that comments out those entries.
+    diff_lines: Vec<String>,
+    /// The lines with too few fields, each as "line 3".
+    malformed_lines: Vec<String>,
+}
+
+fn scan_fstab(content: &Content) -> FstabScan {
+    let mut scan = FstabScan::default();
+    for (index, (_, text)) in fstab_lines(content.bytes()).enumerate() {
+        let number = index + 1;
+        match classify_fstab_line(&text) {
+            FstabLine::Swap(spec) => {
+                scan.swap_lines.push(format!("line {number} ({spec})"));
+                let line = text.trim_end();
+                scan.diff_lines.extend([format!("-{line}"), format!("+{}{line}", render::FSTAB_MARK)]);
+            }
+            FstabLine::Malformed => scan.malformed_lines.push(format!("line {number}")),
+            FstabLine::Comment | FstabLine::Other => {}
+        }
+    }
+    scan
 }
 
 /// Plans to mask the units and zram-generator configuration files that would bring swap back, with links to

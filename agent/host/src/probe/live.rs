@@ -42,21 +42,7 @@ pub(super) fn live(tree: &Tree, known_listeners: Option<Known<Vec<Listener>>>) -
 }
 
 fn all_but_listeners(tree: &Tree) -> LiveFacts {
-    let file_systems = tree.read_text("/proc/filesystems").map(|text| kernel::parse_filesystems(&text));
-    let mut module_features = BTreeMap::new();
-    let mut sysctls = BTreeMap::new();
-    for row in ROWS {
-        match row.kind {
-            RowKind::Module(name, evidence) => {
-                module_features.insert(name, probe_module_effect(tree, evidence, &file_systems));
-            }
-            RowKind::Sysctl(key, _) => {
-                sysctls.insert(key, sysctl_value(tree, key));
-            }
-            _ => {}
-        }
-    }
-    sysctls.insert(LiveFacts::RP_FILTER, sysctl_value(tree, LiveFacts::RP_FILTER));
+    let ProfileFacts { module_features, sysctls } = probe_profile_rows(tree);
     let routes4 = routes(tree, RouteTable::V4);
     let routes6 = routes(tree, RouteTable::V6);
     let uplink = default_route_interface(&routes4);
@@ -93,10 +79,7 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         sources_toward_pods: sources_toward_pods(tree, &routes4),
         route4: uplink,
         route6: default_route_interface(&routes6),
-        routes: match (routes4, routes6) {
-            (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
-            (v4, v6) => Known::Yes(v4.yes().into_iter().chain(v6.yes()).flatten().cloned().collect()),
-        },
+        routes: join_routes(routes4, routes6),
         addresses: addresses(tree),
         metadata_block: read_metadata_block(tree),
         vxlan_peers: vxlan_peers(tree),
@@ -110,6 +93,39 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         init_limits: init_limits(tree),
         links: links(tree),
         product_uuid: tree.read_text("/sys/class/dmi/id/product_uuid").map(|uuid| uuid.trim().to_owned()),
+    }
+}
+
+/// The state of the kernel modules and sysctls that the host profile names.
+struct ProfileFacts {
+    module_features: BTreeMap<&'static str, Known<()>>,
+    sysctls: BTreeMap<&'static str, Known<String>>,
+}
+
+fn probe_profile_rows(tree: &Tree) -> ProfileFacts {
+    let file_systems = tree.read_text("/proc/filesystems").map(|text| kernel::parse_filesystems(&text));
+    let mut module_features = BTreeMap::new();
+    let mut sysctls = BTreeMap::new();
+    for row in ROWS {
+        match row.kind {
+            RowKind::Module(name, evidence) => {
+                module_features.insert(name, probe_module_effect(tree, evidence, &file_systems));
+            }
+            RowKind::Sysctl(key, _) => {
+                sysctls.insert(key, sysctl_value(tree, key));
+            }
+            _ => {}
+        }
+    }
+    sysctls.insert(LiveFacts::RP_FILTER, sysctl_value(tree, LiveFacts::RP_FILTER));
+    ProfileFacts { module_features, sysctls }
+}
+
+/// The routes of both address families. An absent table counts as empty, and an unreadable one makes all unknown.
+fn join_routes(v4: Known<Vec<Route>>, v6: Known<Vec<Route>>) -> Known<Vec<Route>> {
+    match (v4, v6) {
+        (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
+        (v4, v6) => Known::Yes(v4.yes().into_iter().chain(v6.yes()).flatten().cloned().collect()),
     }
 }
 

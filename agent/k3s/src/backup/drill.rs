@@ -444,12 +444,18 @@ async fn start_and_count(
     free_mib: u64,
 ) -> Result<u64, SandboxFailure> {
     let service = service(rehearsal);
+    let is_rehearsal = rehearsal.is_some();
+    let poll_interval = Duration::from_millis(if is_rehearsal { 1_000 } else { 250 });
+    // A rehearsal of the kubelet ignores the count, because the API may serve before the kubelet reads its arguments.
+    let ends_with_count = !rehearsal.is_some_and(Rehearsal::is_kubelet_rehearsal);
+
     // Note when the unit last failed, so that an old failure does not count for this run.
     let old_failure_at = match init.state(service).await {
         Known::Yes(state) if state.active == "failed" => Some(state.since_monotonic_us),
         _ => None,
     };
     init.start(service).await?;
+
     let deadline = clock::now() + timeout;
     let counted = sandbox.join("counted.json");
     while clock::now() < deadline {
@@ -463,33 +469,44 @@ async fn start_and_count(
         if sandbox_limits::ran_out_of_memory(Path::new("/"), service, this_run) {
             return Err(anyhow!("the sandbox ran out of memory, of which {free_mib} MiB were free").into());
         }
-        // A rehearsal of the kubelet ignores the count, because the API may serve before the kubelet reads its
-        // arguments.
-        if !rehearsal.is_some_and(Rehearsal::is_kubelet_rehearsal)
-            && let Known::Yes(text) = fs::known_text(&counted)
-        {
-            return match serde_json::from_str(&text)? {
-                Counted::Ok(objects) => Ok(objects),
-                Counted::Err(cause) => Err(SandboxFailure::Bad(cause)),
-            };
+        if ends_with_count && let Known::Yes(text) = fs::known_text(&counted) {
+            return parse_count(&text);
         }
+
         // Check the log too, because systemd may still wait for the count although k3s has exited. A rehearsal
         // always does so, and a drill only once systemd has seen an exit code.
         let has_exited = this_run.is_some_and(|state| state.result == "exit-code");
-        if (rehearsal.is_some() || has_exited)
-            && let Known::Yes(log) = init.tail(service, /* lines: */ 1_000).await
-            && let Some(fatal_line) = find_fatal_line(&log, start_line)
-        {
+        let should_check_log = is_rehearsal || has_exited;
+        if should_check_log && let Some(fatal_line) = read_fatal_line(init, service, start_line).await {
             return Err(SandboxFailure::Bad(format!("k3s has ended: {fatal_line}")));
         }
         if has_failed {
-            let log = init.tail(service, /* lines: */ 3).await.yes().cloned().unwrap_or_default();
-            let log = Vec::from_iter(log.lines().map(logtext::clean)).join("; ");
+            let log = read_end_of_log(init, service).await;
             return Err(SandboxFailure::Bad(format!("k3s did not start with it: {log}")));
         }
-        tokio::time::sleep(Duration::from_millis(if rehearsal.is_some() { 1_000 } else { 250 })).await;
+        tokio::time::sleep(poll_interval).await;
     }
     Err(SandboxFailure::Bad(format!("its API did not answer within {} s", timeout.as_secs())))
+}
+
+/// The number of objects, or the failure, that `count` has written.
+fn parse_count(text: &str) -> Result<u64, SandboxFailure> {
+    match serde_json::from_str(text)? {
+        Counted::Ok(objects) => Ok(objects),
+        Counted::Err(cause) => Err(SandboxFailure::Bad(cause)),
+    }
+}
+
+/// The fatal line in the service's log. `None` also if the log cannot be read.
+async fn read_fatal_line(init: &dyn Init, service: &str, start_line: &str) -> Option<String> {
+    let Known::Yes(log) = init.tail(service, /* lines: */ 1_000).await else { return None };
+    find_fatal_line(&log, start_line)
+}
+
+/// The last lines of the service's log, joined into one.
+async fn read_end_of_log(init: &dyn Init, service: &str) -> String {
+    let log = init.tail(service, /* lines: */ 3).await.yes().cloned().unwrap_or_default();
+    Vec::from_iter(log.lines().map(logtext::clean)).join("; ")
 }
 
 /// The data on which k3s starts in a sandbox.
@@ -618,7 +635,7 @@ fn addresses(cluster_cidr: &str) -> impl Iterator<Item = Address> {
     cluster_cidr.split(',').map(|network| if network.contains(':') { IPV6 } else { IPV4 })
 }
 
-/// k3s's configuration: an API server over etcd, without any component that acts on the objects.
+/// The configuration file of the k3s in the sandbox.
 fn config(
     settings: &Settings,
     sandbox: &Path,
@@ -626,6 +643,19 @@ fn config(
     rehearsal: Option<&Rehearsal>,
     snapshot_bytes: u64,
 ) -> String {
+    let mut keys = api_server_keys(settings, sandbox);
+    if let Some(rehearsal) = rehearsal {
+        apply_rehearsal(&mut keys, rehearsal);
+    }
+    flags.add_to(&mut keys);
+    let etcd_arguments = rehearsal.and_then(|rehearsal| rehearsal.arguments.get("etcd-arg")).cloned();
+    keys["etcd-arg"] = json!(sandbox_limits::add_quota(etcd_arguments.unwrap_or_default(), snapshot_bytes));
+    // JSON is valid YAML.
+    format!("{keys}\n")
+}
+
+/// The keys for an API server over etcd, without any component that acts on the objects.
+fn api_server_keys(settings: &Settings, sandbox: &Path) -> Value {
     let at = |name: &str| sandbox.join(name).display().to_string();
     let ips: Vec<&str> = addresses(&settings.k3s.cluster_cidr).map(|address| address.ip).collect();
     let mut keys = json!({
@@ -653,8 +683,14 @@ fn config(
     ] {
         keys[switch] = Value::Bool(true);
     }
-    for (flag, values) in rehearsal.into_iter().flat_map(|rehearsal| &rehearsal.arguments) {
-        keys[flag] = if flag.ends_with("-arg") { json!(values) } else { json!(values.last()) };
+    keys
+}
+
+/// Adds the arguments that the rehearsal tries, and enables the components that read them.
+fn apply_rehearsal(keys: &mut Value, rehearsal: &Rehearsal) {
+    for (flag, values) in &rehearsal.arguments {
+        let takes_list = flag.ends_with("-arg");
+        keys[flag] = if takes_list { json!(values) } else { json!(values.last()) };
         // A component runs only if it has arguments to try.
         match flag.as_str() {
             "kube-controller-manager-arg" => keys["disable-controller-manager"] = Value::Bool(false),
@@ -662,7 +698,7 @@ fn config(
             _ => {}
         }
     }
-    if rehearsal.is_some_and(Rehearsal::is_kubelet_rehearsal) {
+    if rehearsal.is_kubelet_rehearsal() {
         keys["disable-agent"] = Value::Bool(false);
         // The native snapshotter works on every file system, and no container runs here.
         keys["snapshotter"] = json!("native");
@@ -670,11 +706,6 @@ fn config(
         // because it waits for a Node.
         keys["flannel-backend"] = json!("host-gw");
     }
-    flags.add_to(&mut keys);
-    let etcd_arguments = rehearsal.and_then(|rehearsal| rehearsal.arguments.get("etcd-arg")).cloned();
-    keys["etcd-arg"] = json!(sandbox_limits::add_quota(etcd_arguments.unwrap_or_default(), snapshot_bytes));
-    // JSON is valid YAML.
-    format!("{keys}\n")
 }
 
 /// The sandbox's systemd unit. It gives k3s a network that leads nowhere, restores the snapshot, and starts k3s.
@@ -690,21 +721,8 @@ fn unit(
     let (k3s, muster, at) = (unit_path(&paths.binary), unit_path(program), unit_path(sandbox));
     // k3s chooses where to unpack its programs before it reads the file of `--config`.
     let files = format!("--data-dir {at}/k3s --config {at}/config.yaml");
-    let links: String = addresses(&settings.k3s.cluster_cidr)
-        .map(|Address { ip, prefix_bits, gateway, family, options }| {
-            format!(
-                "ExecStartPre=/usr/bin/env ip {family} address add {ip}/{prefix_bits} dev drill0{options}\n\
-                 ExecStartPre=/usr/bin/env ip {family} route add default via {gateway} dev drill0\n"
-            )
-        })
-        .collect();
-    let restore = format!(
-        "ExecStartPre=-{k3s} server --cluster-reset --cluster-reset-restore-path {at}/snapshot {files}
-# As in a restore: if the reset has not replaced these files, k3s does so at its start.
-ExecStartPre=-/usr/bin/env find {at}/k3s/server/tls {at}/k3s/server/cred -type f -exec touch -d @0 {{}} +
-"
-    );
-    let restore = if has_snapshot { restore.as_str() } else { "" };
+    let network = address_commands(&settings.k3s.cluster_cidr);
+    let restore = if has_snapshot { restore_commands(&k3s, &at, &files) } else { String::new() };
     format!(
         "# Written by muster, which starts it to try a backup. Nothing in it reaches the cluster.
 [Unit]
@@ -734,7 +752,7 @@ TimeoutStopSec=20
 ExecStartPre=/usr/bin/env ip link add drill0 type veth peer name drill1
 ExecStartPre=/usr/bin/env ip link set drill0 up
 ExecStartPre=/usr/bin/env ip link set drill1 up
-{links}{restore}ExecStartPre=/usr/bin/env echo {start_line}
+{network}{restore}ExecStartPre=/usr/bin/env echo {start_line}
 ExecStart={k3s} server {files}
 ExecStartPost={muster} backup count {at}
 ExecStopPost=-/usr/bin/env rm -rf {at}/open {at}/snapshot {at}/k3s/server
@@ -742,6 +760,28 @@ Restart=no
 ",
         data = unit_path(&paths.data_dir.join("data")),
         timeout = find_drill_timeout(sandbox).as_secs(),
+    )
+}
+
+/// The unit's lines that give the sandbox's interface an address and a default route in each address family.
+fn address_commands(cluster_cidr: &str) -> String {
+    addresses(cluster_cidr)
+        .map(|Address { ip, prefix_bits, gateway, family, options }| {
+            format!(
+                "ExecStartPre=/usr/bin/env ip {family} address add {ip}/{prefix_bits} dev drill0{options}\n\
+                 ExecStartPre=/usr/bin/env ip {family} route add default via {gateway} dev drill0\n"
+            )
+        })
+        .collect()
+}
+
+/// The unit's lines that restore the snapshot in the sandbox `at`. `files` has k3s's flags for its data and config.
+fn restore_commands(k3s: &str, at: &str, files: &str) -> String {
+    format!(
+        "ExecStartPre=-{k3s} server --cluster-reset --cluster-reset-restore-path {at}/snapshot {files}
+# As in a restore: if the reset has not replaced these files, k3s does so at its start.
+ExecStartPre=-/usr/bin/env find {at}/k3s/server/tls {at}/k3s/server/cred -type f -exec touch -d @0 {{}} +
+"
     )
 }
 

@@ -137,20 +137,20 @@ impl BackupMaker {
         self.backup_dir.ensure_room(database_bytes.saturating_mul(2))?;
         let scratch = self.backup_dir.scratch_dir()?;
         let sequences = self.list_sequences(&certificate.cluster_id).await;
-        // Avoid two backups in one second: an older Muster orders them by name, and the names would sort randomly.
-        let this_second = clock::utc_short(clock::wall_seconds());
-        if self.backup_dir.names().iter().any(|name| name.starts_with(&this_second)) {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-        }
+
+        self.wait_for_unused_second().await;
         let taken_unix = clock::wall_seconds();
         let ledger = muster_sys::ledger::peek(&self.paths.state_dir)?;
+        // The number of the last recovery: 0 if there was none, and `None` without a ledger.
         let recovery = ledger.map(|record| record.recovery.map_or(0, |last| last.number));
         let snapshot_file = match self.datastore {
+            // With an external database, the backup has only the files.
             Some(_) => None,
             None => Some(self.take_snapshot(http, scratch.path(), database_bytes).await?),
         };
         // List the PersistentVolumeClaims after the snapshot, so that the list includes all that the snapshot has.
         let manifest = Manifest { local_claims: self.locate_local_claims(http).await, ..Manifest::default() };
+
         let revisions = revision::FILE.read(&self.paths.state_dir).into_result()?;
         // Three bytes for the name, and 16 for the salt.
         let [first, second, third, salt @ ..] = clock::random::<19>()?;
@@ -175,9 +175,18 @@ impl BackupMaker {
             settings: revisions.map(|revisions| revisions.settled_number()),
             reserves_memory: memory_reserve::is_on(&self.paths).yes() == Some(&true),
         };
+
         let maker = self.clone();
         tokio::task::spawn_blocking(move || maker.pack(&scratch, snapshot_file.as_deref(), about, manifest))
             .await?
+    }
+
+    /// Avoids two backups in one second: an older Muster orders them by name, and the names would sort randomly.
+    async fn wait_for_unused_second(&self) {
+        let this_second = clock::utc_short(clock::wall_seconds());
+        if self.backup_dir.names().iter().any(|name| name.starts_with(&this_second)) {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
     }
 
     /// The node of each PVC with a local volume. `None` if the API does not answer, which must not prevent a backup.

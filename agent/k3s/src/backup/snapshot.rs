@@ -202,11 +202,10 @@ pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
     let buckets = bolt.buckets()?;
     let changes = buckets.iter().find(|bucket| bucket.name == b"key");
     let changes = changes.ok_or(SnapshotError::NotEtcd("it has no keys"))?;
+
+    // Replay all changes in order, to learn what exists at the end.
     let mut summary = Summary::default();
-    let mut kinds: Vec<String> = Vec::new();
-    let mut kind_indices: HashMap<String, u32> = HashMap::new();
-    // The kind's index and the encryption of each existing object, by a hash of its key, as there may be millions.
-    let mut live_objects: HashMap<u64, (u32, Encryption)> = HashMap::new();
+    let mut live_objects = LiveObjects::default();
     let mut is_malformed = false;
     bolt.for_each_entry(changes, &mut |revision, change| {
         let (Some(number), Some(key)) = (number_of(revision), key_of(change)) else {
@@ -221,29 +220,58 @@ pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
                 summary.tokens.insert(id);
             }
         }
-
-        let mut hasher = DefaultHasher::new();
-        key.hash(&mut hasher);
-        let hash = hasher.finish();
         if is_tombstone(revision) {
-            live_objects.remove(&hash);
-        } else if let Some(kind) = kind(key) {
-            let index = *kind_indices.entry(kind).or_insert_with_key(|kind| {
-                kinds.push(kind.clone());
-                (kinds.len() - 1) as u32
-            });
-            live_objects.insert(hash, (index, Encryption::of(field_of(change, VALUE).unwrap_or_default())));
+            live_objects.remove(key);
+        } else {
+            live_objects.put(key, change);
         }
         Ok(())
     })?;
     if is_malformed {
         return Err(SnapshotError::NotEtcd("a change has another form"));
     }
-    for (index, encryption) in live_objects.into_values() {
-        summary.encryption = summary.encryption.max(encryption);
-        *summary.objects.entry(kinds[index as usize].clone()).or_default() += 1;
-    }
+    live_objects.count_into(&mut summary);
     Ok(summary)
+}
+
+/// The Kubernetes objects that exist. There may be millions, so a key is kept as a hash, and a kind as an index.
+#[derive(Default)]
+struct LiveObjects {
+    /// Each object's index into `kinds` and its encryption, by the hash of its key.
+    by_key_hash: HashMap<u64, (u32, Encryption)>,
+    kinds: Vec<String>,
+    kind_indices: HashMap<String, u32>,
+}
+
+impl LiveObjects {
+    /// Records a creation or an update. A key that is not that of a Kubernetes object is ignored.
+    fn put(&mut self, key: &[u8], change: &[u8]) {
+        let Some(kind) = kind(key) else { return };
+        let kind_index = *self.kind_indices.entry(kind).or_insert_with_key(|kind| {
+            self.kinds.push(kind.clone());
+            (self.kinds.len() - 1) as u32
+        });
+        let encryption = Encryption::of(field_of(change, VALUE).unwrap_or_default());
+        self.by_key_hash.insert(hash_of_key(key), (kind_index, encryption));
+    }
+
+    fn remove(&mut self, key: &[u8]) {
+        self.by_key_hash.remove(&hash_of_key(key));
+    }
+
+    /// Fills in the summary's `objects` and `encryption`.
+    fn count_into(self, summary: &mut Summary) {
+        for (kind_index, encryption) in self.by_key_hash.into_values() {
+            summary.encryption = summary.encryption.max(encryption);
+            *summary.objects.entry(self.kinds[kind_index as usize].clone()).or_default() += 1;
+        }
+    }
+}
+
+fn hash_of_key(key: &[u8]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    key.hash(&mut hasher);
+    hasher.finish()
 }
 
 fn open_bucket(path: &Path, name: &[u8]) -> Result<(Bolt, BoltBucket), SnapshotError> {

@@ -84,72 +84,108 @@ pub fn read_with(paths: &Paths, revision: &Revision, name: &str) -> Option<Strin
 /// Writes the files of a revision, and removes those that it prunes. An original is saved before it is replaced,
 /// and forgotten only after it is restored, so this may be repeated after a crash at any point.
 pub fn put(paths: &Paths, revision: &Revision) -> anyhow::Result<()> {
-    let (state, files) = (&paths.state_dir, &revision.files);
+    let files = &revision.files;
     // Do not prune a path that is also written. Two names can have one path, because Muster's two kinds of static
     // pod share a directory.
     let mut pruned = revision.pruned_files();
     pruned.retain(|name| files.keys().all(|other| path_of(paths, other).ok() != path_of(paths, name).ok()));
 
-    let mut originals = ORIGINALS.read(state).into_result()?.unwrap_or_default();
-    let mut placed_digests = PLACED_DIGESTS.read(state).into_result()?.unwrap_or_default();
-    let write =
-        |path, text: &str| place::put(&[WantedFile { path, content: Secret::new(text.into()), mode: 0o600 }]);
-
-    // Restore the originals of the files that the revision no longer mentions.
-    for (name, original) in originals.clone() {
-        if files.contains_key(&name) || pruned.contains(&name) {
-            continue;
+    let mut placer = Placer::load(paths)?;
+    for (name, original) in placer.originals.clone() {
+        let is_in_revision = files.contains_key(&name) || pruned.contains(&name);
+        if !is_in_revision {
+            placer.restore(&name, original)?;
         }
-        let path = path_without_links(paths, &name)?;
-        if placed_digests.remove(&name).is_some() {
-            PLACED_DIGESTS.write(state, &placed_digests)?;
+    }
+    for name in &pruned {
+        placer.prune(name)?;
+    }
+    for (name, text) in files {
+        placer.write(name, text)?;
+    }
+    Ok(())
+}
+
+/// Changes one file at a time, and saves each change of [`ORIGINALS`] and [`PLACED_DIGESTS`] at once.
+struct Placer<'a> {
+    paths: &'a Paths,
+    originals: BTreeMap<String, Option<String>>,
+    placed_digests: BTreeMap<String, String>,
+}
+
+impl<'a> Placer<'a> {
+    fn load(paths: &'a Paths) -> anyhow::Result<Self> {
+        let originals = ORIGINALS.read(&paths.state_dir).into_result()?.unwrap_or_default();
+        let placed_digests = PLACED_DIGESTS.read(&paths.state_dir).into_result()?.unwrap_or_default();
+        Ok(Self { paths, originals, placed_digests })
+    }
+
+    /// Puts the original back, or removes the file if it had none.
+    fn restore(&mut self, name: &str, original: Option<String>) -> anyhow::Result<()> {
+        let path = path_without_links(self.paths, name)?;
+        if self.placed_digests.remove(name).is_some() {
+            PLACED_DIGESTS.write(&self.paths.state_dir, &self.placed_digests)?;
         }
         match original {
-            Some(text) => _ = write(path, &text)?,
+            Some(text) => write_private(path, &text)?,
             None if fs::known_there(&path).is_absent() => {}
             None => fs::remove_synced(&path)?,
         }
-        originals.remove(&name);
-        ORIGINALS.write(state, &originals)?;
+        self.originals.remove(name);
+        ORIGINALS.write(&self.paths.state_dir, &self.originals)?;
+        Ok(())
     }
 
-    // Remove the pruned files.
-    for name in pruned {
-        let path = path_without_links(paths, &name)?;
-        let Some(text) = fs::read_text(&path)? else { continue };
+    /// Removes the machine's own copy of a file.
+    fn prune(&mut self, name: &str) -> anyhow::Result<()> {
+        let path = path_without_links(self.paths, name)?;
+        let Some(text) = fs::read_text(&path)? else { return Ok(()) };
         // A pruned file that has reappeared is an operator's, so save it as the new original.
-        let has_reappeared = placed_digests.get(&name).is_some_and(|mark| mark == PRUNED);
-        if !originals.contains_key(&name) || has_reappeared {
-            originals.insert(name.clone(), Some(text));
-            ORIGINALS.write(state, &originals)?;
+        let has_reappeared = self.placed_digests.get(name).is_some_and(|mark| mark == PRUNED);
+        if !self.originals.contains_key(name) || has_reappeared {
+            self.save_original(name, Some(text))?;
         }
         fs::remove_synced(&path)?;
-        placed_digests.insert(name, PRUNED.to_owned());
-        PLACED_DIGESTS.write(state, &placed_digests)?;
+        self.save_digest(name, PRUNED.to_owned())
     }
 
-    // Write the revision's files.
-    for (name, text) in files {
-        let path = path_without_links(paths, name)?;
-        if !originals.contains_key(name) {
-            originals.insert(name.clone(), fs::read_text(&path)?);
-            ORIGINALS.write(state, &originals)?;
+    fn write(&mut self, name: &str, text: &str) -> anyhow::Result<()> {
+        let path = path_without_links(self.paths, name)?;
+        if !self.originals.contains_key(name) {
+            let original = fs::read_text(&path)?;
+            self.save_original(name, original)?;
         }
 
         // Some kinds of file keep local edits while the revision's text is the one that was last written.
         let keeps_edits = FileKind::of(name).is_some_and(FileKind::keeps_edits);
-        let was_written_before = keeps_edits && placed_digests.get(name) == Some(&digest_of(text));
-        if was_written_before && !fs::known_there(&path).is_absent() {
-            continue;
+        let is_same_text = self.placed_digests.get(name).is_some_and(|placed| *placed == digest_of(text));
+        if keeps_edits && is_same_text && !fs::known_there(&path).is_absent() {
+            return Ok(());
         }
 
         fs::create_directory(fs::directory_of(&path), 0o700)?;
-        write(path, text)?;
+        write_private(path, text)?;
         if keeps_edits {
-            placed_digests.insert(name.clone(), digest_of(text));
-            PLACED_DIGESTS.write(state, &placed_digests)?;
+            self.save_digest(name, digest_of(text))?;
         }
+        Ok(())
     }
+
+    fn save_original(&mut self, name: &str, original: Option<String>) -> anyhow::Result<()> {
+        self.originals.insert(name.to_owned(), original);
+        ORIGINALS.write(&self.paths.state_dir, &self.originals)?;
+        Ok(())
+    }
+
+    fn save_digest(&mut self, name: &str, digest: String) -> anyhow::Result<()> {
+        self.placed_digests.insert(name.to_owned(), digest);
+        PLACED_DIGESTS.write(&self.paths.state_dir, &self.placed_digests)?;
+        Ok(())
+    }
+}
+
+fn write_private(path: PathBuf, text: &str) -> anyhow::Result<()> {
+    place::put(&[WantedFile { path, content: Secret::new(text.into()), mode: 0o600 }])?;
     Ok(())
 }
 

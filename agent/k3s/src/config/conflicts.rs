@@ -77,60 +77,91 @@ fn find_conflicts(
     paths: &Paths,
     is_our_host: &dyn Fn(&str) -> bool,
 ) -> Result<Vec<Conflict>, String> {
-    let conflicts_in_file = |file: &Path, keys: &BTreeMap<String, Value>, is_relevant: fn(&str) -> bool| {
-        let mut found = list_conflicting_keys(keys, settings);
-        found.extend(find_foreign_server(keys, is_our_host));
-        found.retain(|conflicting| is_relevant(&conflicting.key));
-        Vec::from_iter(found.into_iter().map(|conflicting| Conflict::new(file, conflicting)))
-    };
-    // In `config.yaml` and the environment, a server to join is a conflict. So is a datastore, unless Muster's
-    // settings have one, which overrides it.
-    let is_conflict: fn(&str) -> bool =
-        if settings.datastore.is_some() { names_server } else { names_datastore_or_server };
-
+    let search = ConflictSearch { settings, paths, is_our_host };
     let mut conflicts = Vec::new();
     let mut config_yaml_keys = BTreeMap::new();
     let operators_file = find_operators_file(paths).into_result().map_err(|unread| unread.to_string())?;
     if let Some((path, text)) = operators_file {
         config_yaml_keys =
             read_mapping(&text).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-        conflicts.extend(conflicts_in_file(&path, &config_yaml_keys, is_conflict));
+        conflicts.extend(search.in_config_or_environment(&path, &config_yaml_keys));
     }
+    conflicts.extend(search.in_extra_files());
+    conflicts.extend(search.in_foreign_unit(&config_yaml_keys));
+    conflicts.retain(|conflict| !conflict.keys.is_empty());
+    Ok(conflicts)
+}
 
-    // The gate reports unreadable files.
-    for (kind, path) in extra_config_files(paths).yes().into_iter().flatten() {
-        let Known::Yes(text) = text_for_k3s(path) else { continue };
-        match kind {
-            ForeignKind::ConfigDropIn => {
-                let keys = read_mapping(&text).unwrap_or_default();
-                conflicts.extend(conflicts_in_file(path, &keys, |key| key == "datastore-endpoint"));
-                conflicts.extend(list_refused_in_drop_in(path, &text));
-            }
-            ForeignKind::Environment => {
-                conflicts.extend(conflicts_in_file(path, &parse_k3s_variables(&text), is_conflict))
-            }
-            ForeignKind::UnitDropIn => {}
+/// Finds the conflicts in each kind of file that configures k3s.
+struct ConflictSearch<'a> {
+    settings: &'a K3sSettings,
+    paths: &'a Paths,
+    is_our_host: &'a dyn Fn(&str) -> bool,
+}
+
+impl ConflictSearch<'_> {
+    /// In `config.yaml` and the environment, a server to join is a conflict. So is a datastore, unless Muster's
+    /// settings have one, which overrides it.
+    fn in_config_or_environment(&self, file: &Path, keys: &BTreeMap<String, Value>) -> Vec<Conflict> {
+        if self.settings.datastore.is_some() {
+            self.among_keys(file, keys, names_server)
+        } else {
+            self.among_keys(file, keys, names_datastore_or_server)
         }
     }
 
-    let unit = paths.root.join(format!("etc/systemd/system/{}.service", K3sRole::Server.service()));
-    if let Known::Yes(text) = text_for_k3s(&unit)
-        && !is_musters_service(&text)
-    {
-        let flags = parse_unit_flags(&text);
-        conflicts.extend(conflicts_in_file(&unit, &flags, /* is_relevant: */ |_| true));
-
-        let is_configured = |key: &&String| {
-            let in_settings = settings.server_config.keys().any(|setting| plain_key(setting) == key.as_str());
-            config_yaml_keys.contains_key(*key) || in_settings
-        };
-        let only_in_unit = list_movable_flags(&flags).filter(|key| !is_configured(key)).cloned().collect();
-        let fix = Fix::MoveToConfig("Muster rewrites that file");
-        conflicts.push(Conflict { file: unit, keys: only_in_unit, fix });
+    /// Searches drop-ins and environment files. It skips unreadable ones, because the gate reports them.
+    fn in_extra_files(&self) -> Vec<Conflict> {
+        let mut conflicts = Vec::new();
+        for (kind, path) in extra_config_files(self.paths).yes().into_iter().flatten() {
+            let Known::Yes(text) = text_for_k3s(path) else { continue };
+            match kind {
+                ForeignKind::ConfigDropIn => {
+                    let keys = read_mapping(&text).unwrap_or_default();
+                    conflicts.extend(self.among_keys(path, &keys, |key| key == "datastore-endpoint"));
+                    conflicts.extend(list_refused_in_drop_in(path, &text));
+                }
+                ForeignKind::Environment => {
+                    conflicts.extend(self.in_config_or_environment(path, &parse_k3s_variables(&text)));
+                }
+                ForeignKind::UnitDropIn => {}
+            }
+        }
+        conflicts
     }
 
-    conflicts.retain(|conflict| !conflict.keys.is_empty());
-    Ok(conflicts)
+    /// Muster will replace another installer's unit, so a flag that is set only there would be lost.
+    fn in_foreign_unit(&self, config_yaml_keys: &BTreeMap<String, Value>) -> Vec<Conflict> {
+        let unit = self.paths.root.join(format!("etc/systemd/system/{}.service", K3sRole::Server.service()));
+        let Known::Yes(text) = text_for_k3s(&unit) else { return Vec::new() };
+        if is_musters_service(&text) {
+            return Vec::new();
+        }
+        let flags = parse_unit_flags(&text);
+        let mut conflicts = self.among_keys(&unit, &flags, /* is_relevant: */ |_| true);
+
+        let is_set_elsewhere = |key: &str| {
+            let in_settings = self.settings.server_config.keys().any(|setting| plain_key(setting) == key);
+            config_yaml_keys.contains_key(key) || in_settings
+        };
+        let only_in_unit = list_movable_flags(&flags).filter(|key| !is_set_elsewhere(key)).cloned().collect();
+        let fix = Fix::MoveToConfig("Muster rewrites that file");
+        conflicts.push(Conflict { file: unit, keys: only_in_unit, fix });
+        conflicts
+    }
+
+    /// The relevant keys of a file that conflict with Muster's settings, or name a foreign server.
+    fn among_keys(
+        &self,
+        file: &Path,
+        keys: &BTreeMap<String, Value>,
+        is_relevant: fn(&str) -> bool,
+    ) -> Vec<Conflict> {
+        let mut found = list_conflicting_keys(keys, self.settings);
+        found.extend(find_foreign_server(keys, self.is_our_host));
+        found.retain(|conflicting| is_relevant(&conflicting.key));
+        found.into_iter().map(|conflicting| Conflict::new(file, conflicting)).collect()
+    }
 }
 
 /// The keys of a drop-in with which the gate would not start k3s.

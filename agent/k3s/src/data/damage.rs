@@ -357,20 +357,15 @@ fn check_etcd(data: &Path, scope: Scope) -> Result<EtcdCheck, Unread> {
         return Ok(EtcdCheck { damage: None, is_wal_verified: true });
     }
     // Read the snapshots, then the database, then the log: each must be at least as new as the one before.
-    let files = entries(fs::directory_of(&database))?;
-    let (snapshot_index, broken_snapshot) = find_newest_snapshot(&files)?;
-    let has_leaders_database =
-        files.iter().any(|path| name(path) == format!("{snapshot_index:016x}.snap.db"));
-    // The raft index that the database must have reached, unless a database from the leader waits to replace it.
-    let required_index = if has_leaders_database { 0 } else { snapshot_index };
+    let snapshots = read_snapshots(fs::directory_of(&database))?;
     let applied_index_read = query(&database, |opened| {
         Ok(read_value(opened, "meta", "consistent_index")?.try_into().map_or(0, u64::from_be_bytes))
     });
     // A failed read is reported further down, so that it does not hide damage to the log.
     let applied_index: Option<u64> = applied_index_read.clone().unwrap_or_default();
-    let is_database_current = applied_index.is_some_and(|index| index >= required_index);
+    let is_database_current = applied_index.is_some_and(|index| index >= snapshots.required_index);
     let are_headers_sound = is_database_current
-        && broken_snapshot.is_none()
+        && snapshots.broken.is_none()
         && wal::read_member_id(&log).map_err(unread(&log))?.is_some();
     if are_headers_sound && !scope.reads_large_files {
         return Ok(EtcdCheck { damage: None, is_wal_verified: true });
@@ -381,24 +376,53 @@ fn check_etcd(data: &Path, scope: Scope) -> Result<EtcdCheck, Unread> {
     // Since 3.6, a follower applies entries before it has saved them. After a power cut the leader sends them again,
     // so a log that is only behind the database counts as damage only if k3s has crashed.
     let is_log_behind = !log_reaches(applied_index.unwrap_or_default());
-    if !log_reaches(required_index) || (is_log_behind && scope.has_crashed) {
+    if !log_reaches(snapshots.required_index) || (is_log_behind && scope.has_crashed) {
         let damage = Some((log, "lacks entries that etcd has applied"));
         return Ok(EtcdCheck { damage, is_wal_verified: false });
     }
 
     applied_index_read?;
-    let damage = if is_broken_database(&database)? {
-        Some((database, "fails its check"))
-    } else if applied_index.unwrap_or_default() < required_index {
-        Some((database, "lacks data that etcd's log no longer has"))
-    } else if let Some(path) = broken_snapshot
-        && wal::find_last_gap_end(&log).map_err(unread(&log))? > snapshot_index
-    {
-        Some((path, "fails its check, and etcd's log cannot replace it"))
-    } else {
-        None
-    };
+    let damage = find_database_or_snapshot_damage(database, applied_index, snapshots, &log)?;
     Ok(EtcdCheck { damage, is_wal_verified: is_database_current && !is_log_behind })
+}
+
+fn find_database_or_snapshot_damage(
+    database: PathBuf,
+    applied_index: Option<u64>,
+    snapshots: Snapshots,
+    log: &Path,
+) -> Result<Option<Finding>, Unread> {
+    if is_broken_database(&database)? {
+        return Ok(Some((database, "fails its check")));
+    }
+    if applied_index.unwrap_or_default() < snapshots.required_index {
+        return Ok(Some((database, "lacks data that etcd's log no longer has")));
+    }
+    let Some(broken_snapshot) = snapshots.broken else { return Ok(None) };
+    let has_gap_since_intact_snapshot =
+        wal::find_last_gap_end(log).map_err(unread(log))? > snapshots.newest_intact_index;
+    if has_gap_since_intact_snapshot {
+        return Ok(Some((broken_snapshot, "fails its check, and etcd's log cannot replace it")));
+    }
+    Ok(None)
+}
+
+/// What etcd's snapshot files show. The indexes are raft indexes.
+struct Snapshots {
+    newest_intact_index: u64,
+    /// The index that the database and the log must have reached. It is 0 while a database from the leader waits to
+    /// replace the local one.
+    required_index: u64,
+    broken: Option<PathBuf>,
+}
+
+fn read_snapshots(directory: &Path) -> Result<Snapshots, Unread> {
+    let files = entries(directory)?;
+    let (newest_intact_index, broken) = find_newest_snapshot(&files)?;
+    let has_leaders_database =
+        files.iter().any(|path| name(path) == format!("{newest_intact_index:016x}.snap.db"));
+    let required_index = if has_leaders_database { 0 } else { newest_intact_index };
+    Ok(Snapshots { newest_intact_index, required_index, broken })
 }
 
 /// The index of the newest intact `.snap` file, and a newer broken one, which etcd may have renamed to `*.broken`.

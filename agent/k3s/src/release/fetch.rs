@@ -154,28 +154,11 @@ pub async fn install_with_peers(
     fs::create_directory(directory, 0o755).map_err(|error| directory_error(directory, error.io()))?;
     let verified_binary = find_verified(wanted, runner).await;
 
-    let sources = &wanted.settings.sources;
-    let origins = match peers {
-        // With a verified binary in place, the servers are not needed. The sources are still asked for their
-        // checksum, in case they have another build.
-        _ if verified_binary.is_some() => list_origins(sources, /* peers: */ None),
-        // The installed binary has the wanted release, but is unverified. The servers come last, because a source may
-        // confirm that binary, whereas the servers may run another build.
-        Some(peers) if installed_version(wanted, runner).await.is_some() => {
-            let mut origins = list_origins(sources, /* peers: */ None);
-            origins.push(Origin::Servers(peers));
-            origins
-        }
-        _ => list_origins(sources, peers),
-    };
+    let origins = order_origins(wanted, verified_binary.as_ref(), peers, runner).await;
 
     let mut attempts = Vec::new();
     for origin in origins {
-        let name = match origin {
-            Origin::Source(BinarySource::Path(path)) => path.display().to_string(),
-            Origin::Source(BinarySource::Url(url)) => url.clone(),
-            Origin::Servers(_) => peers::NAME.to_owned(),
-        };
+        let name = describe_origin(&origin);
         progress.send_replace(Progress { source: name.clone(), ..Progress::default() });
 
         let result = match origin {
@@ -189,8 +172,8 @@ pub async fn install_with_peers(
             Ok(None) => {}
             Ok(Some(installed)) => {
                 let state_dir = fs::directory_of(wanted.lock);
-                let name = wanted.arch.asset();
-                verified::remember_file(state_dir, installed.version(), name, installed.sha256());
+                let asset = wanted.arch.asset();
+                verified::remember_file(state_dir, installed.version(), asset, installed.sha256());
                 link_tools(wanted.target);
                 return Ok(installed);
             }
@@ -203,6 +186,37 @@ pub async fn install_with_peers(
     // If every source fails, a binary that was verified earlier is good enough.
     verified_binary
         .ok_or_else(|| InstallError::Sources { version: wanted.settings.version.clone(), attempts })
+}
+
+/// The places to ask for the binary, in order. The servers' position depends on what is installed already.
+async fn order_origins<'a>(
+    wanted: &'a WantedBinary<'_>,
+    verified_binary: Option<&Installed>,
+    peers: Option<&'a Peers>,
+    runner: &dyn BinaryRunner,
+) -> Vec<Origin<'a>> {
+    let sources = &wanted.settings.sources;
+    let without_servers = list_origins(sources, /* peers: */ None);
+    let Some(peers) = peers else { return without_servers };
+    // With a verified binary in place, the servers are not needed. The sources are still asked for their
+    // checksum, in case they have another build.
+    if verified_binary.is_some() {
+        return without_servers;
+    }
+    // If the installed binary has the wanted release, but is unverified, the servers come last: a source may
+    // confirm that binary, whereas the servers may run another build.
+    if installed_version(wanted, runner).await.is_some() {
+        return without_servers.into_iter().chain([Origin::Servers(peers)]).collect();
+    }
+    list_origins(sources, Some(peers))
+}
+
+fn describe_origin(origin: &Origin<'_>) -> String {
+    match origin {
+        Origin::Source(BinarySource::Path(path)) => path.display().to_string(),
+        Origin::Source(BinarySource::Url(url)) => url.clone(),
+        Origin::Servers(_) => peers::NAME.to_owned(),
+    }
 }
 
 /// The binary at the target, if it is the wanted release and was verified earlier.

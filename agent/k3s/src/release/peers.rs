@@ -32,6 +32,20 @@ enum Transfer {
     Busy,
 }
 
+/// The downloads that have failed so far.
+#[derive(Default)]
+struct Failures {
+    servers: Vec<SocketAddr>,
+    last_error: Option<AttemptError>,
+}
+
+/// The result of asking each server once.
+enum Round {
+    Verified,
+    SomeBusy,
+    AllFailed,
+}
+
 /// Writes the verified file to `temp_path`. Returns `None` if the servers do not supply it.
 /// A server that fails is not asked again.
 pub(super) async fn fetch_file(
@@ -42,8 +56,7 @@ pub(super) async fn fetch_file(
 ) -> Result<Option<Offer>, AttemptError> {
     let started_at = Instant::now();
     let http = Http::new();
-    let mut failed_servers = Vec::new();
-    let mut last_error = None;
+    let mut failures = Failures::default();
     let report_and_wait = |reason: String, pause: Duration| {
         let waiting = Progress { source: NAME.into(), wait_reason: Some(reason), ..Progress::default() };
         progress.send_replace(waiting);
@@ -66,29 +79,46 @@ pub(super) async fn fetch_file(
         let [random_byte] = clock::random::<1>().unwrap_or_default();
         let first = usize::from(random_byte) % offer.from.len();
         offer.from.rotate_left(first);
-        offer.from.retain(|server| !failed_servers.contains(server));
+        offer.from.retain(|server| !failures.servers.contains(server));
 
-        let mut is_any_busy = false;
-        for server in &offer.from {
-            match download(&http, *server, &offer.sha256, temp_path, progress).await {
-                Ok(Transfer::Verified) => return Ok(Some(offer)),
-                Ok(Transfer::Busy) => is_any_busy = true,
-                Err(error) => {
-                    failed_servers.push(*server);
-                    last_error = Some(error);
-                }
+        match ask_each_server(&http, &offer, temp_path, progress, &mut failures).await {
+            Round::Verified => return Ok(Some(offer)),
+            Round::AllFailed => break,
+            Round::SomeBusy => {
+                // The pause grows with the time already spent.
+                let pause = (started_at.elapsed() / 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
+                let reason = "waits for its turn: the servers send k3s to other machines";
+                report_and_wait(reason.into(), pause).await;
             }
-            let _ = fs::remove(temp_path);
         }
-        if !is_any_busy {
-            break;
-        }
-
-        // The pause grows with the time already spent.
-        let pause = (started_at.elapsed() / 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
-        report_and_wait("waits for its turn: the servers send k3s to other machines".into(), pause).await;
     }
-    last_error.map_or(Ok(None), Err)
+    match failures.last_error {
+        Some(error) => Err(error),
+        None => Ok(None),
+    }
+}
+
+/// Tries the offer's servers in order, until one supplies the file. Adds those that fail to `failures`.
+async fn ask_each_server(
+    http: &Http,
+    offer: &Offer,
+    temp_path: &Path,
+    progress: &watch::Sender<Progress>,
+    failures: &mut Failures,
+) -> Round {
+    let mut is_any_busy = false;
+    for server in &offer.from {
+        match download(http, *server, &offer.sha256, temp_path, progress).await {
+            Ok(Transfer::Verified) => return Round::Verified,
+            Ok(Transfer::Busy) => is_any_busy = true,
+            Err(error) => {
+                failures.servers.push(*server);
+                failures.last_error = Some(error);
+            }
+        }
+        let _ = fs::remove(temp_path);
+    }
+    if is_any_busy { Round::SomeBusy } else { Round::AllFailed }
 }
 
 async fn download(

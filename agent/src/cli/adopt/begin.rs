@@ -24,12 +24,22 @@ use serde_json::Value;
 use super::{FIRST_SERVER_LEASE, undo};
 use crate::adopt::flags::K3sFlags;
 use crate::adopt::look::{explain_silent_api, local_api, look, with_foreign_data_dir};
-use crate::adopt::{Storage, refusals, running, service, settings, sqlite};
+use crate::adopt::{FoundCluster, Storage, refusals, running, service, settings, sqlite};
 use crate::cli::local_k3s::LocalK3s;
 use crate::cli::up;
 use crate::engine::requests;
 
+/// The file for Muster's own cluster token. k3s's server and agent tokens are separate, and are called passwords here.
 const TOKEN_FILE: &str = "/etc/muster/token";
+
+/// What an adoption writes below `/etc/muster`.
+#[derive(Clone)]
+struct SettingsFiles {
+    /// The content of [`settings::DROP_IN`].
+    document: Value,
+    /// The path and content of each file that has a secret.
+    secrets: Vec<(&'static str, Secret)>,
+}
 
 /// A k3s that another tool runs on this machine.
 struct ForeignK3s {
@@ -107,37 +117,59 @@ pub(super) fn begin_on_first_server(ctx: &Invocation, accepts_outage: bool) -> a
          --accept-outage",
         sqlite::describe_downtime(&k3s.paths)?
     );
-
-    let mut document = settings::build_cluster_settings(&cluster, &k3s.flags);
-    let read_password = |name: &str| {
-        let path = k3s.paths.data_dir.join("server").join(name);
-        fs::known_text(&path).required(&format!("{} is missing", path.display())).map(Secret::new)
-    };
-    let mut secrets = vec![
-        (settings::SERVER_TOKEN, read_password("token")?),
-        (settings::AGENT_TOKEN, read_password("agent-token")?),
-    ];
-    let stored_token = fs::read_text(Path::new(TOKEN_FILE))?;
-    let new_token = token::generate(clock::random()?);
-    secrets.push((TOKEN_FILE, stored_token.map_or(new_token, Secret::new)));
-    let mut with_token_file = document.clone();
-    with_token_file["token-file"] = TOKEN_FILE.into();
-    validate_settings(&with_token_file, &secrets)?;
-    // Fail here on any error that is not about the token. If `ctx.load` then fails, the machine has no token yet.
-    load_without_token(Path::new("/"), &Env::of_command(), &ctx.flags)?;
-    let has_token_elsewhere =
-        ctx.load().is_ok_and(|loaded| loaded.token_source != TokenSource::File(TOKEN_FILE.into()));
-    if has_token_elsewhere {
-        secrets.retain(|(path, _)| *path != TOKEN_FILE);
-    } else {
-        document = with_token_file;
-    }
+    let files = build_first_server_settings(ctx, &cluster, &k3s)?;
 
     runtime.block_on(take_adoption_lease(&local_api(&http, &k3s.paths, k3s.role)?, &k3s.name))?;
     let request =
         AdoptRequest::Watch { role: Role::Server, ca: k3s.ca.clone(), first: true, sqlite: is_sqlite };
-    prepare(&k3s, &document, &secrets, &request)?;
+    prepare(&k3s, files, &request)?;
     up::up(ctx, Detail::BRIEF)
+}
+
+/// Translates k3s's flags and passwords into Muster's settings, and validates them. They include Muster's token,
+/// unless this machine already gets one from another source.
+fn build_first_server_settings(
+    ctx: &Invocation,
+    cluster: &FoundCluster,
+    k3s: &ForeignK3s,
+) -> anyhow::Result<SettingsFiles> {
+    let without_token = SettingsFiles {
+        document: settings::build_cluster_settings(cluster, &k3s.flags),
+        secrets: read_k3s_passwords(&k3s.paths)?,
+    };
+    let mut with_token = without_token.clone();
+    with_token.document["token-file"] = TOKEN_FILE.into();
+    with_token.secrets.push((TOKEN_FILE, read_or_generate_token()?));
+
+    // The validation sees only these files, and settings do not load without a token.
+    validate_settings(&with_token)?;
+    if has_token_from_another_source(ctx)? { Ok(without_token) } else { Ok(with_token) }
+}
+
+/// k3s's passwords for servers and for agents, each with the path at which Muster will keep it.
+fn read_k3s_passwords(paths: &Paths) -> anyhow::Result<Vec<(&'static str, Secret)>> {
+    let read = |file_name: &str| {
+        let path = paths.data_dir.join("server").join(file_name);
+        fs::known_text(&path).required(&format!("{} is missing", path.display())).map(Secret::new)
+    };
+    let server_password = read("token")?;
+    let agent_password = read("agent-token")?;
+    Ok(vec![(settings::SERVER_TOKEN, server_password), (settings::AGENT_TOKEN, agent_password)])
+}
+
+/// The token in [`TOKEN_FILE`], or a new one if there is no such file.
+fn read_or_generate_token() -> anyhow::Result<Secret> {
+    let stored = fs::read_text(Path::new(TOKEN_FILE))?;
+    let generated = token::generate(clock::random()?);
+    Ok(stored.map_or(generated, Secret::new))
+}
+
+/// Whether this machine's present settings supply Muster's token from somewhere other than [`TOKEN_FILE`].
+fn has_token_from_another_source(ctx: &Invocation) -> anyhow::Result<bool> {
+    // Report any error that is not about the token. If `ctx.load` then fails, the machine has no token yet.
+    load_without_token(Path::new("/"), &Env::of_command(), &ctx.flags)?;
+    let Ok(loaded) = ctx.load() else { return Ok(false) };
+    Ok(loaded.token_source != TokenSource::File(TOKEN_FILE.into()))
 }
 
 /// `muster adopt --invited`: prepares a further machine of the cluster. Does nothing if it has no k3s.
@@ -152,21 +184,23 @@ pub(super) fn prepare_invited(ctx: &Invocation, ca: &CaHash, is_worker: bool) ->
     refuse_if_any(&reasons.iter().map(|reason| format!("{} {reason}", k3s.name)).collect::<Vec<_>>())?;
     let role = if k3s.role == K3sRole::Server { Role::Server } else { Role::Agent };
     let request = AdoptRequest::Watch { role, ca: k3s.ca.clone(), first: false, sqlite: false };
-    prepare(&k3s, &settings::of_machine(&k3s.flags, &k3s.paths.data_dir), &[], &request)?;
+    let document = settings::of_machine(&k3s.flags, &k3s.paths.data_dir);
+    prepare(&k3s, SettingsFiles { document, secrets: Vec::new() }, &request)?;
     Ok(DONE)
 }
 
 /// Loads the settings from a temporary root, so that a value that Muster refuses changes nothing.
-fn validate_settings(document: &Value, secrets: &[(&str, Secret)]) -> anyhow::Result<()> {
+fn validate_settings(files: &SettingsFiles) -> anyhow::Result<()> {
     let root = tempfile::tempdir_in("/run").context("cannot make a directory in /run")?;
-    write_settings(root.path(), document, secrets)?;
+    write_settings(root.path(), files)?;
     let loaded = load(root.path(), &Env::default(), &Flags::default());
     loaded
         .map(drop)
         .map_err(|errors| anyhow!("k3s's flags do not fit Muster's settings. Nothing was changed. {errors}"))
 }
 
-fn write_settings(root: &Path, document: &Value, secrets: &[(&str, Secret)]) -> anyhow::Result<()> {
+fn write_settings(root: &Path, files: &SettingsFiles) -> anyhow::Result<()> {
+    let SettingsFiles { document, secrets } = files;
     let beneath = |path: &str| -> PathBuf { root.join(path.trim_start_matches('/')) };
     // The error is dropped, because it could quote a secret.
     let text = toml::to_string(document).map_err(|_| anyhow!("the settings cannot be written as TOML"))?;
@@ -179,22 +213,16 @@ fn write_settings(root: &Path, document: &Value, secrets: &[(&str, Secret)]) -> 
 }
 
 /// Writes Muster's settings and secrets, and leaves the request that Muster watch this k3s.
-fn prepare(
-    k3s: &ForeignK3s,
-    document: &Value,
-    secrets: &[(&str, Secret)],
-    request: &AdoptRequest,
-) -> anyhow::Result<()> {
+fn prepare(k3s: &ForeignK3s, mut files: SettingsFiles, request: &AdoptRequest) -> anyhow::Result<()> {
     undo::note_existing(&k3s.paths)?;
-    let mut document = document.clone();
     let addresses = k3s.flags.values("node-ip");
     if k3s.pins_address {
-        document["node-ip"] = addresses.join(",").into();
+        files.document["node-ip"] = addresses.join(",").into();
     } else {
         let addresses = addresses.iter().filter_map(|address| address.parse().ok()).collect();
         settings::ADDRESSES.write(&k3s.paths.state_dir, &addresses)?;
     }
-    write_settings(Path::new("/"), &document, secrets)?;
+    write_settings(Path::new("/"), &files)?;
     requests::submit(&k3s.paths.state_dir, request)
 }
 

@@ -30,11 +30,9 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
     let api = runtime.block_on(ready_api(ctx, &http)).context("the API of this server takes no requests")?;
     let nodes = runtime.block_on(api.nodes(/* label selector */ ""))?;
     let machines = server.status.machines();
-    let list_nodes = |is_listed: &dyn Fn(&NodeInfo) -> bool| {
-        listed(&nodes.iter().filter(|node| is_listed(node)).map(|node| &*node.name).collect::<Vec<_>>())
-    };
     let lacks_muster =
         |node: &NodeInfo| !machines.iter().any(|machine| machine.live && machine.name == node.name);
+    let uninvited: Vec<&NodeInfo> = nodes.iter().filter(|node| lacks_muster(node)).collect();
 
     // The adoption state that each live machine gossips.
     let claims =
@@ -42,11 +40,7 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
     let facts = TakeOverFacts {
         // A machine whose earlier take-over has failed does not block this order.
         obstacle: claims().filter(|claim| !claim.failed).find_map(|claim| claim.obstacle.as_deref()),
-        without_muster: nodes
-            .iter()
-            .filter(|node| node.is_server() && lacks_muster(node))
-            .map(|node| &*node.name)
-            .collect(),
+        without_muster: uninvited.iter().filter(|node| node.is_server()).map(|node| &*node.name).collect(),
         upgrade_plans: runtime.block_on(api.find_upgrade_plans())?,
     };
     facts.admit().map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
@@ -56,36 +50,11 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
          begin: muster adopt --take-over --accept-outage"
     );
 
-    paragraph!(
-        "k3s runs with the same flags under Muster. It restarts once on each machine, in turns; pods keep running."
-    );
-    paragraph!(
-        "From then on Muster prepares each host, keeps the number of servers at {}, and replaces a dead one with an agent. The servers now: {}.",
-        server.settings.servers,
-        list_nodes(&NodeInfo::is_server)
-    );
-    if !server.settings.host.skip.contains(muster_core::profile::METADATA_ROW) {
-        paragraph!(
-            "Pods outside the host network lose access to a cloud's metadata service. If they use the machine's role, first set host.skip = [\"metadata\"] on each machine."
-        );
-    }
-    paragraph!("Do not run the old installer, playbook or Terraform module on these machines again.");
-    let is_private = |mode: &String| mode.trim_start_matches('0') == "600";
-    let shares_kubeconfig = |flags: K3sFlags| !flags.values("write-kubeconfig-mode").iter().all(is_private);
-    let with_shared_kubeconfig = list_nodes(&|node| K3sFlags::of(node).is_some_and(shares_kubeconfig));
-    if !with_shared_kubeconfig.is_empty() {
-        paragraph!(
-            "/etc/rancher/k3s/k3s.yaml becomes private to root. For other users, run muster kubeconfig --user NAME, or \
-             set write-kubeconfig-group. This concerns: {with_shared_kubeconfig}."
-        );
-    }
-    let uninvited = list_nodes(&lacks_muster);
-    if !uninvited.is_empty() {
-        paragraph!("These agents follow when you invite them: {uninvited}.");
-    }
+    print_consequences(&server, &nodes, &uninvited);
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);
     }
+
     server.back_up()?;
     // Orders are numbered, so this one must be higher than any that a machine has seen.
     let order = claims().map(|claim| claim.order).max().unwrap_or(0).saturating_add(1);
@@ -95,4 +64,43 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
         paragraph!("Done: Muster runs k3s on every machine that answers.");
     }
     Ok(answer.code)
+}
+
+/// Tells the operator what the take-over changes. `uninvited` are the Nodes on which Muster does not run.
+fn print_consequences(server: &ServingServer<'_>, nodes: &[NodeInfo], uninvited: &[&NodeInfo]) {
+    paragraph!(
+        "k3s runs with the same flags under Muster. It restarts once on each machine, in turns; pods keep running."
+    );
+    paragraph!(
+        "From then on Muster prepares each host, keeps the number of servers at {}, and replaces a dead one with an agent. The servers now: {}.",
+        server.settings.servers,
+        list_names(nodes.iter().filter(|node| node.is_server()))
+    );
+    if !server.settings.host.skip.contains(muster_core::profile::METADATA_ROW) {
+        paragraph!(
+            "Pods outside the host network lose access to a cloud's metadata service. If they use the machine's role, first set host.skip = [\"metadata\"] on each machine."
+        );
+    }
+    paragraph!("Do not run the old installer, playbook or Terraform module on these machines again.");
+    let with_shared_kubeconfig = list_names(nodes.iter().filter(|node| shares_kubeconfig(node)));
+    if !with_shared_kubeconfig.is_empty() {
+        paragraph!(
+            "/etc/rancher/k3s/k3s.yaml becomes private to root. For other users, run muster kubeconfig --user NAME, or \
+             set write-kubeconfig-group. This concerns: {with_shared_kubeconfig}."
+        );
+    }
+    let uninvited = list_names(uninvited.iter().copied());
+    if !uninvited.is_empty() {
+        paragraph!("These agents follow when you invite them: {uninvited}.");
+    }
+}
+
+/// Whether k3s writes its kubeconfig on this Node with another mode than 600, which is private to root.
+fn shares_kubeconfig(node: &NodeInfo) -> bool {
+    let Some(flags) = K3sFlags::of(node) else { return false };
+    flags.values("write-kubeconfig-mode").iter().any(|mode| mode.trim_start_matches('0') != "600")
+}
+
+fn list_names<'a>(nodes: impl Iterator<Item = &'a NodeInfo>) -> String {
+    listed(&nodes.map(|node| &*node.name).collect::<Vec<_>>())
 }

@@ -254,12 +254,29 @@ async fn remove_muster(
     paths: &Paths,
     preexisting: &BTreeSet<PathBuf>,
     to_keep: Option<KeptFiles>,
-    _: Admitted<to::UndoAdoption>,
+    admitted: Admitted<to::UndoAdoption>,
 ) -> anyhow::Result<()> {
     let kept = match to_keep {
         Some(to_keep) => to_keep.put_aside(paths)?,
         None => Vec::new(),
     };
+    restore_k3s_files(paths, &admitted)?;
+    init.reload().await?;
+    revert_host(paths).await?;
+    delete_installed_files(paths, preexisting, &kept, &admitted)?;
+    init.reload().await?;
+    delete_state(paths, &kept, &admitted)?;
+
+    // The binary is deleted last, so that an interrupted undo can be repeated.
+    let is_packaged = paths.muster == Path::new(muster_k3s::PACKAGED_MUSTER);
+    if !preexisting.contains(&paths.muster) && !is_packaged {
+        fs::remove(&paths.muster)?;
+    }
+    kept::report(&kept);
+    Ok(())
+}
+
+fn restore_k3s_files(paths: &Paths, _: &Admitted<to::UndoAdoption>) -> anyhow::Result<()> {
     if let Some(originals) = Originals::read(paths).into_result()? {
         originals.restore_all(paths)?;
     }
@@ -267,15 +284,28 @@ async fn remove_muster(
     service::remove_gate(paths, K3sRole::Agent)?;
     muster_k3s::data::damage::forget_password(paths)?;
     fs::remove(&muster_k3s::config::containerd::drop_in(paths))?;
-    init.reload().await?;
+    Ok(())
+}
+
+/// Undoes Muster's changes to the host, and prints those that could not be undone.
+async fn revert_host(paths: &Paths) -> anyhow::Result<()> {
     let mut reports = muster_host::revert(&mut LocalMachine::at(&paths.root, &paths.state_dir)).await?;
     reports.retain(|report| !report.succeeded());
     if !reports.is_empty() {
         eprintln!("These changes to the host were not undone:\n{}", muster_host::render_reports(&reports));
     }
+    Ok(())
+}
+
+/// Deletes Muster's files, except its binary. Where an invitation saved the file that it replaced, that file returns.
+fn delete_installed_files(
+    paths: &Paths,
+    preexisting: &BTreeSet<PathBuf>,
+    kept: &[PathBuf],
+    _: &Admitted<to::UndoAdoption>,
+) -> anyhow::Result<()> {
     for path in list_muster_files(paths)? {
         let is_kept = preexisting.contains(&path) || kept.iter().any(|kept_path| path.starts_with(kept_path));
-        // The binary is deleted last, so that an interrupted undo can be repeated.
         if is_kept || path == paths.muster {
             continue;
         }
@@ -288,19 +318,18 @@ async fn remove_muster(
             None => fs::remove(&path)?,
         }
     }
-    init.reload().await?;
+    Ok(())
+}
+
+fn delete_state(paths: &Paths, kept: &[PathBuf], _: &Admitted<to::UndoAdoption>) -> anyhow::Result<()> {
     // A state directory outside Muster's usual paths may be shared with other programs, so it is not deleted whole.
     if list_muster_paths(paths).contains(&paths.state_dir) {
-        delete(std::slice::from_ref(&paths.state_dir), &kept)?;
+        delete(std::slice::from_ref(&paths.state_dir), kept)?;
     } else {
         fs::remove(&paths.state_dir.join("ledger.json"))?;
         fs::remove(&paths.state_dir.join("adopt.json"))?;
     }
     fs::remove(&BEFORE.path(&paths.state_dir))?;
-    if !preexisting.contains(&paths.muster) && paths.muster != Path::new(muster_k3s::PACKAGED_MUSTER) {
-        fs::remove(&paths.muster)?;
-    }
-    kept::report(&kept);
     Ok(())
 }
 

@@ -12,6 +12,7 @@ use muster_client::cli::{DONE, FAILED, print_json, read_ledger_in, status};
 use muster_core::decide::AnnulRequest;
 use muster_core::decide::founding::annul::Objectors;
 use muster_core::founding::Ballot;
+use muster_core::ledger::Record;
 use muster_core::order::check::own;
 use muster_core::order::recover::read_annulment;
 
@@ -80,34 +81,11 @@ pub(super) fn annul(
     if reason.trim().is_empty() {
         bail!("an annulment needs a reason: it is kept in the ledger of every node");
     }
-    match &record.certificate {
-        Some(certificate) => println!(
-            "Era {}: cluster {}, created by {} at {}.",
-            record.era,
-            certificate.cluster_id.short(),
-            certificate.founder_name,
-            certificate.founder_address
-        ),
-        None => println!("Era {}: no certificate is known here.", record.era),
-    }
+    print_era(&record);
+
     let destroyed: BTreeSet<String> = destroyed.into_iter().collect();
-    let status = ctx.status();
-    let current_status = status.as_ref().ok().and_then(status::current);
-    let objectors = match own::list_annulment_objectors(&record, current_status, &destroyed) {
-        Ok(objectors) => objectors,
-        Err(refusal) => match status {
-            Err(cause) => return Err(cause.context(refusal)),
-            Ok(_) => bail!(refusal),
-        },
-    };
-    if let Some(objectors) = objectors.as_ref().filter(|objectors| !objectors.is_nobody()) {
-        println!("Refused: {objectors}.");
-        println!(
-            "Nothing was changed. This would create a second cluster next to this one, or an empty one in its place."
-        );
-        for line in next_steps(objectors, &destroyed) {
-            println!("{line}");
-        }
+    if let Some(objectors) = find_objectors(ctx, &record, &destroyed)? {
+        print_refusal(&objectors, &destroyed);
         return Ok(FAILED);
     }
     if !yes {
@@ -131,6 +109,47 @@ pub(super) fn annul(
         &format!("Era {era} has ended. To see what follows: muster why"),
         &format!("Muster ends era {era} within seconds. To see it: muster why"),
     ))
+}
+
+fn print_era(record: &Record) {
+    match &record.certificate {
+        Some(certificate) => println!(
+            "Era {}: cluster {}, created by {} at {}.",
+            record.era,
+            certificate.cluster_id.short(),
+            certificate.founder_name,
+            certificate.founder_address
+        ),
+        None => println!("Era {}: no certificate is known here.", record.era),
+    }
+}
+
+/// The machines that object to the annulment; `None` if none is known to. Muster's service checks the request too.
+fn find_objectors(
+    ctx: &Invocation,
+    record: &Record,
+    destroyed: &BTreeSet<String>,
+) -> anyhow::Result<Option<Objectors>> {
+    let status = ctx.status();
+    let current_status = status.as_ref().ok().and_then(status::current);
+    match own::list_annulment_objectors(record, current_status, destroyed) {
+        Ok(objectors) => Ok(objectors.filter(|objectors| !objectors.is_nobody())),
+        // The check needs a current status. If none could be read, also say why.
+        Err(refusal) => match status {
+            Err(cause) => Err(cause.context(refusal)),
+            Ok(_) => bail!(refusal),
+        },
+    }
+}
+
+fn print_refusal(objectors: &Objectors, destroyed: &BTreeSet<String>) {
+    println!("Refused: {objectors}.");
+    println!(
+        "Nothing was changed. This would create a second cluster next to this one, or an empty one in its place."
+    );
+    for line in next_steps(objectors, destroyed) {
+        println!("{line}");
+    }
 }
 
 /// Advice for the operator after a refused annulment. `objectors` are the machines that may have the old cluster.

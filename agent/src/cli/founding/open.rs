@@ -81,23 +81,7 @@ pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool, wait: Wait) -> any
         println!("{}", obstacle.detail);
     }
     if !yes {
-        if let Some(name) = &founder {
-            println!(
-                "This would allow another machine to take its place, for the next {minutes} minutes, while {name} is silent."
-            );
-            println!(
-                "First try to start {name}: it then continues. Allow another cluster only if that machine is destroyed."
-            );
-        } else {
-            println!(
-                "This would allow these machines to create a new, empty cluster in the next {minutes} minutes."
-            );
-            println!(
-                "First try to power on a server of the old cluster: this machine then joins it, and nothing is \
-                 lost. Continue only if all of them are destroyed. If one returns later, there are two clusters."
-            );
-        }
-        println!("Nothing was changed. To allow it, add --yes.");
+        print_preview(founder.as_deref(), minutes);
         return Ok(FAILED);
     }
     request_founding(&settings.run_dir, record.era, reason.trim(), /* restore */ None)?;
@@ -106,6 +90,27 @@ pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool, wait: Wait) -> any
     );
     println!("To follow it: muster why");
     follow_founding(ctx, OrderKind::Open, record.era, wait)
+}
+
+/// Says what `--yes` would allow, and what to try first. `founder` began to create a cluster in the database.
+fn print_preview(founder: Option<&str>, minutes: u64) {
+    if let Some(name) = founder {
+        println!(
+            "This would allow another machine to take its place, for the next {minutes} minutes, while {name} is silent."
+        );
+        println!(
+            "First try to start {name}: it then continues. Allow another cluster only if that machine is destroyed."
+        );
+    } else {
+        println!(
+            "This would allow these machines to create a new, empty cluster in the next {minutes} minutes."
+        );
+        println!(
+            "First try to power on a server of the old cluster: this machine then joins it, and nothing is \
+             lost. Continue only if all of them are destroyed. If one returns later, there are two clusters."
+        );
+    }
+    println!("Nothing was changed. To allow it, add --yes.");
 }
 
 #[cfg(test)]

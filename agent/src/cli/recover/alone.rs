@@ -144,12 +144,7 @@ fn check(
     machines.retain(|address| netif::lacks_address(*address));
     let backup =
         Unpacked { header: &header, manifest: &manifest, root: &scratch.path().join("files"), machines };
-    if let Some(url) = runtime()?.block_on(find_server(backup.list_api_urls()?, &header.ca)) {
-        bail!(
-            "a server of this cluster still runs at {}. To go back to the backup, run this command on that server",
-            url_host(&url)
-        );
-    }
+    refuse_answering_k3s(&backup)?;
 
     let record = ledger::peek(&machine_ctx.state_dir())?;
     // Without a birth certificate, only the cluster's name can show that the ledger is another cluster's.
@@ -157,6 +152,33 @@ fn check(
         Some(certificate) => certificate.ca_hash != header.ca,
         None => record.cluster != cluster,
     });
+    check_present_cluster(machine_ctx, other_record, args)?;
+
+    let setup = Setup::plan(machine_ctx, &backup, token)?;
+    let is_member_already =
+        record.as_ref().is_some_and(|own| knows_cluster_of(own, &header) && own.is_member());
+    let setup = if is_member_already { None } else { Some(setup) };
+    Ok(Preparation { replaces_cluster: other_record.is_some(), setup, header })
+}
+
+/// Fails if k3s still answers with the backup's CA at one of the addresses in the backup.
+fn refuse_answering_k3s(backup: &Unpacked<'_>) -> anyhow::Result<()> {
+    if let Some(url) = runtime()?.block_on(find_server(backup.list_api_urls()?, &backup.header.ca)) {
+        bail!(
+            "a server of this cluster still runs at {}. To go back to the backup, run this command on that server",
+            url_host(&url)
+        );
+    }
+    Ok(())
+}
+
+/// Fails if this machine has data of another cluster that it may not give up, or else if it sees a live server.
+/// `other_record` is this machine's ledger, if that belongs to another cluster than the backup.
+fn check_present_cluster(
+    machine_ctx: &Invocation,
+    other_record: Option<&Record>,
+    args: &RecoverArgs,
+) -> anyhow::Result<()> {
     match other_record {
         Some(record) if record.data != Data::None => {
             let status = read_current_status(machine_ctx)
@@ -170,10 +192,7 @@ fn check(
             }
         }
     }
-
-    let setup = Setup::plan(machine_ctx, &backup, token)?;
-    let is_set_up = record.as_ref().is_some_and(|own| knows_cluster_of(own, &header) && own.is_member());
-    Ok(Preparation { replaces_cluster: other_record.is_some(), setup: (!is_set_up).then_some(setup), header })
+    Ok(())
 }
 
 /// Makes a private temporary directory on the state directory's disk. It uses the nearest existing ancestor,

@@ -310,26 +310,9 @@ pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool, wait: Wait) -> anyho
         certificate.ca_hash.short()
     );
     if record.is_member_server() {
-        println!("Members of its side, as last listed here: {}.", join_names(&record.voters));
-        let (paths, loopback) = ctx.local_k3s();
-        let objects = runtime()?.block_on(count_objects(&paths, loopback));
-        println!("What its side has, and the other may not have: {objects}.");
+        print_own_side(ctx, &record)?;
     }
-    paragraph!(
-        "{} at {} stays; its role: {:?}, its member votes: {}.",
-        peer.name,
-        peer.address,
-        peer.role,
-        yes_or_no(peer.voter, "unknown")
-    );
-    paragraph!(
-        "k3s is stopped here, its data moved aside, not deleted, and this machine joins through {} as a new node.",
-        peer.name
-    );
-    paragraph!(
-        "This happens only if that server proves that it has the same CA. Run this on every machine of this \
-         side."
-    );
+    print_fold_plan(&peer);
     if !yes {
         return Ok(exit_unconfirmed());
     }
@@ -345,6 +328,33 @@ pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool, wait: Wait) -> anyho
         &format!("Done: this machine is in the cluster of {}.", peer.name),
         "Muster carries it out. To follow it: muster why",
     ))
+}
+
+/// Prints the members and the objects of the side that this server gives up.
+fn print_own_side(ctx: &Invocation, record: &Record) -> anyhow::Result<()> {
+    println!("Members of its side, as last listed here: {}.", join_names(&record.voters));
+    let (paths, loopback) = ctx.local_k3s();
+    let objects = runtime()?.block_on(count_objects(&paths, loopback));
+    println!("What its side has, and the other may not have: {objects}.");
+    Ok(())
+}
+
+fn print_fold_plan(peer: &StatusPeer) {
+    paragraph!(
+        "{} at {} stays; its role: {:?}, its member votes: {}.",
+        peer.name,
+        peer.address,
+        peer.role,
+        yes_or_no(peer.voter, "unknown")
+    );
+    paragraph!(
+        "k3s is stopped here, its data moved aside, not deleted, and this machine joins through {} as a new node.",
+        peer.name
+    );
+    paragraph!(
+        "This happens only if that server proves that it has the same CA. Run this on every machine of this \
+         side."
+    );
 }
 
 /// Waits until the machine `into` is live in gossip, and returns `None` on a timeout. The wait is needed because,

@@ -4,6 +4,7 @@
 //! servers also write a heartbeat to the store.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use anyhow::{Context, bail};
 use muster_client::cli::FAILED;
@@ -19,6 +20,7 @@ use muster_core::types::recovery::recovery_number;
 use muster_k3s::Paths;
 use muster_k3s::backup::pack::SNAPSHOT;
 use muster_k3s::backup::snapshot;
+use muster_k3s::backup::store::Store;
 use muster_k3s::data::reset::snapshot_path;
 use muster_k3s::etcd::bootstrap;
 use muster_k3s::passwords::PasswordHistory;
@@ -58,8 +60,36 @@ pub(super) fn roll_back_cluster(
     let backup = Restore { id: &header.id, ca: &header.ca, release: &header.k3s, can_decrypt };
     backup.check(&certificate.ca_hash, &status.k3s.version).map_err(anyhow::Error::msg)?;
     print_summary(&header, &manifest);
-    let paths = Paths::of(&settings);
     let age = format_age(header.taken_unix);
+    print_rollback_plan(&age);
+    if !args.yes {
+        if is_file_path(id) {
+            return Ok(exit_unconfirmed());
+        }
+        println!("\nNothing was done. To do it: muster recover --from {} --yes", header.id);
+        return Ok(FAILED);
+    }
+
+    // A restore after a total loss keeps the CA, but gives the cluster a new ID.
+    let predates_loss = header.cluster_id != certificate.cluster_id;
+    let source = scratch.path().join(SNAPSHOT);
+    prepare_snapshot(&source, &header.id, &Paths::of(&settings), &passwords, status, predates_loss)?;
+
+    let request = RecoverRequest {
+        after: recovery_number(record.recovery.as_ref()),
+        survivor: own_name.clone(),
+        reason: format!("back to the backup of {age} ago"),
+        destroyed: BTreeSet::new(),
+        may_return: true,
+        restores: Some(header.id),
+        asked_unix: clock::wall_seconds(),
+    };
+    requests::submit(&settings.state_dir, &request)?;
+    println!("\nMuster carries it out.");
+    follow_recovery(ctx, args, request.after)
+}
+
+fn print_rollback_plan(age: &str) {
     paragraph!("\nWhat is lost: every change to Kubernetes objects in the last {age}.");
     paragraph!(
         "Volumes keep their present data. A claim that is newer than the backup disappears, but its data is not \
@@ -75,43 +105,33 @@ pub(super) fn roll_back_cluster(
     println!("  2  k3s restores the backup on this server alone");
     println!("  3  k3s starts; once it is ready, the others join one at a time");
     println!("The API is down for a minute or two. Agents and their pods keep running.");
-    if !args.yes {
-        if is_file_path(id) {
-            return Ok(exit_unconfirmed());
-        }
-        println!("\nNothing was done. To do it: muster recover --from {} --yes", header.id);
-        return Ok(FAILED);
-    }
+}
 
+/// Writes the snapshot that k3s will restore: a copy of `source`, adapted to the cluster as it is now.
+fn prepare_snapshot(
+    source: &Path,
+    id: &str,
+    paths: &Paths,
+    passwords: &PasswordHistory,
+    status: &Status,
+    predates_loss: bool,
+) -> anyhow::Result<()> {
     // k3s encrypts its bootstrap data with the server password. During a rotation this server may switch passwords
     // before the restore begins, so the data is encrypted for both the current and the newest one.
-    let rekey = |entries| {
-        bootstrap::for_restore(entries, &[passwords.in_use(&paths), passwords.newest()], &passwords)
+    let rekey =
+        |entries| bootstrap::for_restore(entries, &[passwords.in_use(paths), passwords.newest()], passwords);
+
+    // The servers in a backup from before a total loss no longer exist. Their objects, such as their Nodes,
+    // are left out of the restore, unless a live machine has the same name.
+    let mut lost_servers = if predates_loss { snapshot::list_members(source)? } else { BTreeSet::new() };
+    let is_live = |name: &String| {
+        *name == status.node.name || status.peers.iter().any(|peer| peer.live && peer.name == *name)
     };
-    let source = scratch.path().join(SNAPSHOT);
-    // A backup with another cluster ID was made before a total loss, so its servers no longer exist. Their objects,
-    // such as their Nodes, are left out of the restore, unless a live machine has the same name.
-    let predates_loss = header.cluster_id != certificate.cluster_id;
-    let mut lost_servers = if predates_loss { snapshot::list_members(&source)? } else { BTreeSet::new() };
-    let is_live =
-        |name: &String| name == own_name || status.peers.iter().any(|peer| peer.live && peer.name == *name);
     lost_servers.retain(|name| !is_live(name));
     let is_left_out =
         |key: &[u8]| predates_loss && snapshot::is_stale_machine_key(key, |name| lost_servers.contains(name));
-    snapshot::prepare(&source, &snapshot_path(&paths, &header.id), &is_left_out, &rekey)?;
-
-    let request = RecoverRequest {
-        after: recovery_number(record.recovery.as_ref()),
-        survivor: own_name.clone(),
-        reason: format!("back to the backup of {age} ago"),
-        destroyed: BTreeSet::new(),
-        may_return: true,
-        restores: Some(header.id),
-        asked_unix: clock::wall_seconds(),
-    };
-    requests::submit(&settings.state_dir, &request)?;
-    println!("\nMuster carries it out.");
-    follow_recovery(ctx, args, request.after)
+    snapshot::prepare(source, &snapshot_path(paths, id), &is_left_out, &rekey)?;
+    Ok(())
 }
 
 /// The newest backup that a machine holds, if it is missing from the store and has the CA of the store's cluster.
@@ -144,31 +164,11 @@ pub(super) fn after_total_loss(
     let Some(store) = open_store(&settings)? else { return restore_alone(id) };
 
     let requested_id = (id != "latest").then_some(id);
-    let contents = match read_contents(&store, requested_id) {
-        // The store is empty.
-        Ok(contents) if contents.name_any_backup().is_none() && contents.heartbeat.is_none() => {
-            return restore_alone(id);
-        }
-        Ok(contents) => contents,
-        // A named backup may also be a file, or on a machine, so it does not need the store.
-        Err(_) if requested_id.is_some() => return restore_alone(id),
-        Err(cause) => bail!(
-            "{cause:#}. To restore without the bucket, pass a saved file, or a name from muster backup list"
-        ),
-    };
-    if requested_id.is_none()
-        && let Err(ambiguity) = contents.find_latest()
-    {
-        bail!("{ambiguity}. Nothing was done");
-    }
+    let Some(contents) = read_usable_contents(&store, requested_id)? else { return restore_alone(id) };
 
     // Choose the backup: the named one, or else the newest, which may be one that never reached the store.
     let unstored = find_unstored(ctx, &settings, &contents);
-    // An earlier restore may have abandoned the history that the unstored backup belongs to.
-    let unstored_in_lineage = unstored
-        .iter()
-        .filter(|backup| !contents.is_given_up(backup.rank(), &backup.cluster, backup.version));
-    let newest = contents.lineage.iter().chain(unstored_in_lineage).max_by_key(|backup| backup.rank());
+    let newest = find_newest(&contents, unstored.as_ref());
     let header = if requested_id.is_some() {
         let named = contents.list_all().chain(&unstored).find(|backup| backup.id == id);
         let Some(named) = named else { return restore_alone(id) };
@@ -181,16 +181,7 @@ pub(super) fn after_total_loss(
         return restore_alone(&header.id);
     }
 
-    let age = format_age(header.taken_unix);
-    paragraph!("Backup {} of cluster {}: made {age} ago.", header.id, settings.cluster);
-    print_caveats(&contents, header, newest);
-    volumes::fetch_and_print(ctx, &settings, &header.id);
-    volumes::print_loss_with_machines();
-    println!("The waiting machines restore the cluster from it, and join one at a time.");
-    paragraph!(
-        "First try to power on a server of the old cluster: this machine then joins it, and nothing is \
-         lost. If one returns later, there are two clusters."
-    );
+    print_restore_plan(ctx, &settings, &contents, header, newest);
     let recent_heartbeat = contents.heartbeat.as_ref().filter(|last| last.age < HEARTBEAT_SILENCE);
     if let Some(last) = recent_heartbeat {
         paragraph!(
@@ -213,15 +204,73 @@ pub(super) fn after_total_loss(
         is_alone: false,
     };
     let reason = format!("back to backup {}", header.id);
-    // The restored cluster has a later era, so an old server can see that its own cluster has ended.
-    let last_era = header.version.era.max(ctx.status()?.node.last_heard_era.unwrap_or_default());
-    let era = record.era.max(contents.next_era()).max(last_era.saturating_add(1));
+    let era = choose_era(ctx, record, &contents, header)?;
     request_founding(&settings.run_dir, era, &reason, Some(restore))?;
     paragraph!(
         "\nAll machines that reach this one take part, for the next {} minutes. To follow it: muster why",
         REQUEST_LIFETIME.as_secs() / 60
     );
     follow_founding(ctx, OrderKind::Recover, era, args.wait)
+}
+
+/// Reads the store. `None` means that the backup must come from elsewhere: from a file, or from a machine.
+fn read_usable_contents(store: &Store, requested_id: Option<&str>) -> anyhow::Result<Option<StoreContents>> {
+    let wants_latest = requested_id.is_none();
+    let contents = match read_contents(store, requested_id) {
+        Ok(contents) => contents,
+        Err(cause) if wants_latest => bail!(
+            "{cause:#}. To restore without the bucket, pass a saved file, or a name from muster backup list"
+        ),
+        // A named backup may also be a file, or on a machine, so it does not need the store.
+        Err(_) => return Ok(None),
+    };
+    let is_empty = contents.name_any_backup().is_none() && contents.heartbeat.is_none();
+    if is_empty {
+        return Ok(None);
+    }
+    if wants_latest && let Err(ambiguity) = contents.find_latest() {
+        bail!("{ambiguity}. Nothing was done");
+    }
+    Ok(Some(contents))
+}
+
+/// The newest backup of the cluster that ran last, whether in the store or `unstored`.
+fn find_newest<'a>(contents: &'a StoreContents, unstored: Option<&'a BackupInfo>) -> Option<&'a BackupInfo> {
+    // An earlier restore may have abandoned the history that the unstored backup belongs to.
+    let unstored_in_lineage =
+        unstored.filter(|backup| !contents.is_given_up(backup.rank(), &backup.cluster, backup.version));
+    contents.lineage.iter().chain(unstored_in_lineage).max_by_key(|backup| backup.rank())
+}
+
+fn print_restore_plan(
+    ctx: &Invocation,
+    settings: &Settings,
+    contents: &StoreContents,
+    header: &BackupInfo,
+    newest: Option<&BackupInfo>,
+) {
+    let age = format_age(header.taken_unix);
+    paragraph!("Backup {} of cluster {}: made {age} ago.", header.id, settings.cluster);
+    print_caveats(contents, header, newest);
+    volumes::fetch_and_print(ctx, settings, &header.id);
+    volumes::print_loss_with_machines();
+    println!("The waiting machines restore the cluster from it, and join one at a time.");
+    paragraph!(
+        "First try to power on a server of the old cluster: this machine then joins it, and nothing is \
+         lost. If one returns later, there are two clusters."
+    );
+}
+
+/// The era of the restored cluster. It is later than all known ones, so that an old server can see that its own
+/// cluster has ended.
+fn choose_era(
+    ctx: &Invocation,
+    record: &Record,
+    contents: &StoreContents,
+    header: &BackupInfo,
+) -> anyhow::Result<u64> {
+    let last_era = header.version.era.max(ctx.status()?.node.last_heard_era.unwrap_or_default());
+    Ok(record.era.max(contents.next_era()).max(last_era.saturating_add(1)))
 }
 
 fn explain_empty_lineage(contents: &StoreContents) -> String {

@@ -15,6 +15,7 @@ use muster_client::cli::user_data::new_machine::TOKEN_FILE;
 use muster_config::files::file_kinds::path_of;
 use muster_config::sources::revision;
 use muster_config::{Env, ExplicitSetting, Flags};
+use muster_core::config::Settings;
 use muster_core::config::discovery::is_public;
 use muster_core::config::k3s_flags::describes_one_machine;
 use muster_core::gossip::WantedRole;
@@ -165,8 +166,19 @@ impl Setup {
             setup.values.entry(SCANNED_NETWORKS.to_owned()).or_insert(json!(["local"]));
         }
 
-        // The cluster's networks must not change. If the backup has no record of them, `record_keys` reads them from
-        // k3s's configuration in the backup, which has them no matter where they were set.
+        setup.keep_cluster_networks(backup, &settings_here, is_set_here)?;
+        Ok(setup)
+    }
+
+    /// Takes over the cluster's networks, which must not change. Fails if this machine explicitly sets other ones.
+    fn keep_cluster_networks(
+        &mut self,
+        backup: &Unpacked<'_>,
+        settings_here: &Settings,
+        is_set_here: impl Fn(&str) -> bool,
+    ) -> anyhow::Result<()> {
+        // If the backup has no record of the networks, `record_keys` reads them from k3s's configuration in the
+        // backup, which has them no matter where they were set.
         let mut permanent = Permanent::read(backup.root, &backup.header.ca);
         permanent.record_keys(&Paths::under(backup.root), /* pod_cidrs */ &[]);
         let backup_values = permanent.into_keys().unwrap_or_default();
@@ -181,10 +193,10 @@ impl Setup {
                     !is_set_here(&key),
                     "{key} is {local_value:?} here, and {backup_value:?} in the backup. Remove it here"
                 );
-                setup.values.insert(key, backup_value.into());
+                self.values.insert(key, backup_value.into());
             }
         }
-        Ok(setup)
+        Ok(())
     }
 
     fn add_setting(&mut self, mut setting: ExplicitSetting) -> anyhow::Result<()> {

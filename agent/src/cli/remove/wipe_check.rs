@@ -12,7 +12,9 @@ use muster_core::decide::admission::wipe::{Wipe, WipeFacts};
 use muster_core::decide::admission::{Admitted, Operation, Verdict, to};
 use muster_core::gossip::Role;
 use muster_core::k3s::K3sRole;
+use muster_core::k3s::facts::{ConfigFile, DiskFacts};
 use muster_core::k3s::token::{TokenFile, TokenForm};
+use muster_core::ledger::Record;
 use muster_core::types::{CaHash, Datastore, KeyState, Known, Secret, server_url, try_yes, url_host};
 use muster_k3s::facts::ListedMember;
 use muster_k3s::secrets::key_file;
@@ -44,6 +46,44 @@ pub(crate) struct WipeCheck {
     pub(crate) join_flags_if_sole_founder: Option<String>,
 }
 
+/// What k3s's files and Muster's ledger on this machine say about its cluster.
+struct LocalFiles {
+    disk: DiskFacts,
+    config: Known<ConfigFile>,
+    record: Option<Record>,
+    /// The content of k3s's token file.
+    token: Option<String>,
+}
+
+impl LocalFiles {
+    fn read(paths: &Paths) -> Self {
+        let disk = probe::disk(paths);
+        let config = probe::config(paths);
+        // An unreadable ledger is ignored: it is a good reason to wipe, and k3s's files also identify the cluster.
+        let record = ledger::peek(&paths.state_dir).ok().flatten();
+        let token_file = config.yes().and_then(|config| config.token_file.as_ref());
+        let token = token_file.and_then(|file| {
+            fs::known_text(file)
+                .assume_absent("without the token, the CA is taken from k3s's data or from the ledger")
+        });
+        Self { disk, config, record, token }
+    }
+
+    /// The cluster's CA: from k3s's data, or else from the token, or else from the ledger.
+    fn find_ca(&self) -> Option<CaHash> {
+        if let Some(ca) = self.disk.ca.yes() {
+            return Some(ca.clone());
+        }
+        if let Some(token) = &self.token
+            && let TokenForm::Full { ca, .. } = TokenFile::parse(token).form
+        {
+            return Some(ca);
+        }
+        let certificate = self.record.as_ref()?.certificate.as_ref()?;
+        Some(certificate.ca_hash.clone())
+    }
+}
+
 struct ServerAnswer {
     members: Known<Vec<ListedMember>>,
     nodes: Known<Vec<NodeInfo>>,
@@ -69,54 +109,69 @@ impl WipeCheck {
 
     /// Gathers the facts, and returns the permission to wipe, or the refusal as an error.
     pub(crate) async fn run(&self, wipe: Wipe) -> anyhow::Result<Admitted<to::WipeMachine>> {
-        let paths = &self.paths;
-        let disk = probe::disk(paths);
-        let config = probe::config(paths);
-        // An unreadable ledger is ignored: it is a good reason to wipe, and k3s's files also identify the cluster.
-        let record = ledger::peek(&paths.state_dir).ok().flatten();
-        let token = config.yes().and_then(|config| {
-            fs::known_text(config.token_file.as_ref()?)
-                .assume_absent("without the token, the CA is taken from k3s's data or from the ledger")
-        });
-        let ca_in_token = token.as_deref().and_then(|token| match TokenFile::parse(token).form {
-            TokenForm::Full { ca, .. } => Some(ca),
-            _ => None,
-        });
-        let ca_in_ledger = || Some(record.as_ref()?.certificate.as_ref()?.ca_hash.clone());
-        let ca = disk.ca.yes().cloned().or(ca_in_token).or_else(ca_in_ledger);
-        let password = token.map(|token| TokenFile::password(&token)).or_else(|| self.password.clone());
+        let local = LocalFiles::read(&self.paths);
+        let servers = self.list_other_servers(&local);
+        let mut facts = self.gather_local_facts(&local);
 
-        let joined_server = config.yes().and_then(|config| config.server.as_deref());
-        let mut servers = self.known_servers.borrow().clone();
-        servers.extend(joined_server.and_then(|url| url_host(url).parse::<IpAddr>().ok()));
-        if let Some(record) = &record {
-            servers.extend(record.voters.values());
-            servers.extend(record.peers.values().filter(|peer| peer.voter).map(|peer| peer.address.ip()));
-        }
-        // Ask only other machines: those whose address is on no local interface.
-        servers.retain(|address| netif::lacks_address(*address));
-        let is_external = config.yes().is_some_and(|config| config.datastore == Datastore::Database);
-        let mut facts = WipeFacts {
-            is_watched: watched::detect_watching(paths),
-            data_in_ledger: record.map(|record| record.data),
-            knows_cluster: ca.is_some() || disk.ca.is_unknown(),
-            has_data: !disk.wal.is_absent() || !disk.sqlite.is_absent(),
-            is_external,
-            join_flags_if_sole_founder: self.join_flags_if_sole_founder.clone(),
-            keys: own_keys(paths),
-            ..WipeFacts::default()
-        };
-        if let Some(ca) = &ca {
-            // The password is needed only to ask for etcd's members, which matter only if etcd has data here.
-            let password = if facts.has_data && !is_external { password } else { None };
+        // Only the CA tells this cluster's servers from others, so without it no server is asked.
+        if let Some(ca) = local.find_ca() {
+            let password = self.password_for_listing_members(&local, &facts);
+            let asks_for_members = password.is_some();
+            let may_have_keys = !facts.keys.is_absent();
+            // The Nodes show which of etcd's members are leaving, and which keys for Secrets the others have.
+            let wants_nodes = asks_for_members || may_have_keys;
+
             let http = Http::new();
-            // The Nodes show which servers are leaving, and which keys for Secrets the others have.
-            let wants_nodes = password.is_some() || !facts.keys.is_absent();
-            let ask = async |address| self.ask(&http, address, ca, password.as_ref(), wants_nodes).await;
+            let ask = async |address| self.ask(&http, address, &ca, password.as_ref(), wants_nodes).await;
             let allows_wipe = |facts: &WipeFacts| facts.admit(wipe, self.gives_up_cluster).is_ok();
             poll(&mut facts, servers, ask, allows_wipe).await;
         }
         self.known_servers.borrow_mut().extend(&facts.servers);
+
+        self.admit_or_explain(&facts, wipe)
+    }
+
+    /// The addresses of all servers that this machine has heard of, except its own.
+    fn list_other_servers(&self, local: &LocalFiles) -> BTreeSet<IpAddr> {
+        let mut servers = self.known_servers.borrow().clone();
+        let joined_server = local.config.yes().and_then(|config| config.server.as_deref());
+        servers.extend(joined_server.and_then(|url| url_host(url).parse::<IpAddr>().ok()));
+        if let Some(record) = &local.record {
+            servers.extend(record.voters.values());
+            servers.extend(record.peers.values().filter(|peer| peer.voter).map(|peer| peer.address.ip()));
+        }
+        servers.retain(|address| netif::lacks_address(*address));
+        servers
+    }
+
+    /// The facts that need no other server. `poll` adds the rest.
+    fn gather_local_facts(&self, local: &LocalFiles) -> WipeFacts {
+        // A CA file that cannot be read may still be a cluster's. It counts as one, because a machine with no
+        // cluster and no data is wiped without any server having to answer.
+        let has_unreadable_ca = local.disk.ca.is_unknown();
+        WipeFacts {
+            is_watched: watched::detect_watching(&self.paths),
+            data_in_ledger: local.record.as_ref().map(|record| record.data.clone()),
+            knows_cluster: local.find_ca().is_some() || has_unreadable_ca,
+            has_data: !local.disk.wal.is_absent() || !local.disk.sqlite.is_absent(),
+            is_external: local.config.yes().is_some_and(|config| config.datastore == Datastore::Database),
+            join_flags_if_sole_founder: self.join_flags_if_sole_founder.clone(),
+            keys: own_keys(&self.paths),
+            ..WipeFacts::default()
+        }
+    }
+
+    /// The password with which to ask for etcd's members. `None` if there is none, or if the members do not matter.
+    fn password_for_listing_members(&self, local: &LocalFiles, facts: &WipeFacts) -> Option<Secret> {
+        let may_be_etcd_member = facts.has_data && !facts.is_external;
+        if !may_be_etcd_member {
+            // Wiping this machine cannot cost etcd its quorum.
+            return None;
+        }
+        local.token.as_deref().map(TokenFile::password).or_else(|| self.password.clone())
+    }
+
+    fn admit_or_explain(&self, facts: &WipeFacts, wipe: Wipe) -> anyhow::Result<Admitted<to::WipeMachine>> {
         let command = if wipe == Wipe::Reset { "reset" } else { "uninstall" };
         match facts.admit(wipe, self.gives_up_cluster) {
             Ok(admitted) => Ok(admitted),

@@ -28,19 +28,38 @@ pub(super) fn count_live_servers(status: &Status) -> usize {
 
 /// Prints what would restart, which machines would change their role, and which objects would be deleted.
 pub(super) fn print_effects(effects: &Effects, status: &Status) {
-    let live_servers = count_live_servers(status);
+    print_restarts(effects);
+    warn_of_removed_certificate_names(effects);
+    print_interruptions(effects, status);
+    print_role_changes(effects, status);
 
+    if let Some(pause) = status.paused() {
+        paragraph!(
+            "The cluster was paused on {}. This change is an exception: settings and files change now. \
+             Planned restarts, promotions and demotions wait for: muster resume",
+            pause.by
+        );
+    }
+
+    print_list("k3s deletes:", &effects.deleted);
+    print_list("These objects stay until you delete them with kubectl:", &effects.orphaned);
+}
+
+fn print_restarts(effects: &Effects) {
     match (effects.restarts_servers, effects.restarts_agents) {
         (true, true) => println!("k3s restarts on the servers, one at a time, then on the agents."),
         (true, false) => println!("k3s restarts on the servers, one at a time."),
         (false, true) => println!("k3s restarts on the agents."),
-        // The lines below describe these restarts.
+        // k3s does restart: in the pools, or where a role changes. Both get a line of their own.
         (false, false) if effects.servers.is_some() || !effects.restarts_pools.is_empty() => {}
         (false, false) => println!("k3s does not restart."),
     }
     for pool in &effects.restarts_pools {
         println!("k3s restarts on the machines of the pool {pool}.");
     }
+}
+
+fn warn_of_removed_certificate_names(effects: &Effects) {
     for change in effects.changes.iter().filter(|change| change.name == "k3s.tls-san") {
         let is_removed = |name| change.after.iter().flat_map(items).all(|new_name| new_name != name);
         if change.before.iter().flat_map(items).any(is_removed) {
@@ -50,15 +69,21 @@ pub(super) fn print_effects(effects: &Effects, status: &Status) {
             );
         }
     }
+}
+
+fn print_interruptions(effects: &Effects, status: &Status) {
     if effects.restarts_servers && !is_healthy(status) {
         println!("Servers that are not healthy do not wait for their turn.");
-    } else if effects.restarts_servers && restart_stops_api(live_servers) {
+    } else if effects.restarts_servers && restart_stops_api(count_live_servers(status)) {
         println!("With fewer than three running servers, the API is down for some seconds.");
     }
     if effects.closes_api_connections {
         println!("Muster restarts, which closes connections to the API at the floating address.");
     }
+}
 
+fn print_role_changes(effects: &Effects, status: &Status) {
+    let live_servers = count_live_servers(status);
     match effects.servers {
         Some(new_count) if new_count < live_servers => paragraph!(
             "Muster demotes {}.{}",
@@ -71,17 +96,6 @@ pub(super) fn print_effects(effects: &Effects, status: &Status) {
         }
         _ => {}
     }
-
-    if let Some(pause) = status.paused() {
-        paragraph!(
-            "The cluster was paused on {}. This change is an exception: settings and files change now. \
-             Planned restarts, promotions and demotions wait for: muster resume",
-            pause.by
-        );
-    }
-
-    print_list("k3s deletes:", &effects.deleted);
-    print_list("These objects stay until you delete them with kubectl:", &effects.orphaned);
 }
 
 fn print_list(title: &str, items: &BTreeSet<String>) {

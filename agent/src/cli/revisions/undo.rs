@@ -10,6 +10,7 @@ use muster_client::cli::{DONE, FAILED, print_json};
 use muster_config::Env;
 use muster_config::compare::list_differences;
 use muster_core::config::revisions::{Revision, Revisions, Stage};
+use muster_core::status::Status;
 use muster_sys::edge::clock;
 
 use super::change::{ChangeArgs, add_nothing_changed, back_up_result, require_server};
@@ -48,27 +49,12 @@ pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<
     let lines: Vec<String> = changes.iter().map(ToString::to_string).collect();
     let reverted =
         stored.undo(name, highest_number, lines.clone(), clock::wall_seconds()).context(NOTHING_TO_UNDO)?;
-    if stored.stamp.stage == Stage::Undone {
-        println!("Revision {} was taken back already.", stored.stamp.number);
-    }
-    if stored.is_trying_new_settings() {
-        println!("Revision {} is being rolled out. This takes it back:", stored.stamp.number);
-    } else {
-        println!("Revision {} goes back to {}:", reverted.stamp.number, describe_target(previous.number));
-    }
-    lines.iter().for_each(|line| println!("  {line}"));
 
+    print_changes(&stored, &reverted, previous, &lines);
     if let Err(cause) = checker.check_proposal(previous, &ctx.read_ledger()?) {
         paragraph!("Warning: {cause:#}.");
     }
-    match effects.as_ref().zip(status.as_ref()) {
-        Some((effects, status)) => print_effects(effects, status),
-        None => println!("k3s restarts where its settings change."),
-    }
-    let is_muster_running = status.as_ref().and_then(current).is_some();
-    if !is_muster_running {
-        paragraph!("Muster does not run here. The undo begins when you start it: systemctl restart muster");
-    }
+    print_consequences(effects.as_ref(), status.as_ref());
 
     if args.dry_run {
         if ctx.json {
@@ -85,6 +71,31 @@ pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<
         back_up_result(ctx, &ctx.settings()?);
     }
     Ok(code)
+}
+
+/// Prints which revision is taken back, and the `lines` that describe what changes.
+fn print_changes(stored: &Revisions, reverted: &Revisions, previous: &Revision, lines: &[String]) {
+    if stored.stamp.stage == Stage::Undone {
+        println!("Revision {} was taken back already.", stored.stamp.number);
+    }
+    if stored.is_trying_new_settings() {
+        println!("Revision {} is being rolled out. This takes it back:", stored.stamp.number);
+    } else {
+        println!("Revision {} goes back to {}:", reverted.stamp.number, describe_target(previous.number));
+    }
+    lines.iter().for_each(|line| println!("  {line}"));
+}
+
+/// Prints what the undo does to the machines, as far as that is known, and whether it can begin now.
+fn print_consequences(effects: Option<&Effects>, status: Option<&Status>) {
+    match effects.zip(status) {
+        Some((effects, status)) => print_effects(effects, status),
+        None => println!("k3s restarts where its settings change."),
+    }
+    let is_muster_running = status.and_then(current).is_some();
+    if !is_muster_running {
+        paragraph!("Muster does not run here. The undo begins when you start it: systemctl restart muster");
+    }
 }
 
 /// Describes the revision to which an undo returns. Number 0 is the state before the first change.

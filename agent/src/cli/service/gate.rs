@@ -40,12 +40,7 @@ pub(crate) fn gate(
         }
     };
     let paths = Paths::new(&data_dir, &state_dir);
-    let ledger = match ledger::peek(&state_dir) {
-        Ok(Some(record)) => Known::Yes(GateLedger::of(&record)),
-        Ok(None) => Known::Absent,
-        Err(error) => Known::unknown("the ledger", error.to_string()),
-    };
-    let facts = probe::gate_facts(&paths, ledger);
+    let facts = probe::gate_facts(&paths, read_gate_ledger(&state_dir));
     let role = match role {
         GateRole::Server => K3sRole::Server,
         GateRole::Agent => K3sRole::Agent,
@@ -60,28 +55,41 @@ pub(crate) fn gate(
     if std::io::stdin().is_terminal() {
         return Ok(DONE);
     }
+    Ok(prepare_start(ctx, &paths, role, watched))
+}
+
+fn read_gate_ledger(state_dir: &Path) -> Known<GateLedger> {
+    match ledger::peek(state_dir) {
+        Ok(Some(record)) => Known::Yes(GateLedger::of(&record)),
+        Ok(None) => Known::Absent,
+        Err(error) => Known::unknown("the ledger", error.to_string()),
+    }
+}
+
+/// Prepares the host for a start of k3s that the gate allows. Returns the gate's exit code.
+fn prepare_start(ctx: &Invocation, paths: &Paths, role: K3sRole, watched: bool) -> u8 {
     if !watched && let Err(error) = block_metadata(ctx) {
         eprintln!(
             "muster gate: {}: cannot block the metadata service for pods: {error}; if it does not \
              lead to the token, set host.skip = [\"{METADATA_ROW}\"]",
             Rule::HostMetadata
         );
-        return Ok(FAILED);
+        return FAILED;
     }
-    Started::record_start(&paths);
+    Started::record_start(paths);
     if !watched {
-        if let Err(error) = containerd::write_drop_in(&paths) {
+        if let Err(error) = containerd::write_drop_in(paths) {
             eprintln!("muster: images may not survive a power cut: {}", chain(&error));
         }
-        remove_stale_copies(&paths);
+        remove_stale_copies(paths);
     }
     eprintln!("{GATE_OPENED}");
-    if let Some(line) = proxy::build_warning(&paths)
+    if let Some(line) = proxy::build_warning(paths)
         && role == K3sRole::Server
     {
         eprintln!("{line}");
     }
-    Ok(DONE)
+    DONE
 }
 
 /// Blocks pods from the cloud's metadata service, unless `host.skip` says otherwise. The gate does this because

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use muster_client::cli::DONE;
 use muster_config::{ConfigWatcher, Env, Flags, Loaded};
+use muster_core::config::Settings;
 use muster_core::types::Rule;
 use muster_k3s::settings::{K3sOnDisk, load_making_token};
 use muster_sys::edge::clock;
@@ -85,24 +86,12 @@ async fn serve(flags: &Flags, world_slot: &mut Option<engine::RealWorld>) -> any
     super::boot::fetch_missing_files(flags).await;
     let loaded = await_valid_settings(flags).await;
     let watch = ConfigWatcher::of(&K3sOnDisk, Path::new("/"), Env::of_process(), flags, &loaded);
-    for why in loaded.list_warnings() {
-        tracing::warn!(rule = %why.rule, next = %why.next, "{}", why.detail);
-    }
-    for line in &loaded.overridden {
-        tracing::info!("{}", line.text);
-    }
+    log_remarks(&loaded);
     let settings = loaded.settings.clone();
-    // If an upgrade of Muster is due, first run the new binary on trial, as the "candidate".
-    let is_new_binary_installed = crate::cli::upgrade::trial::run(&settings, notify_ready_and_alive).await;
-    if is_new_binary_installed {
-        return Ok(Ending::RestartInPlace);
+    if let Some(ending) = upgrade_and_migrate(&settings).await {
+        return Ok(ending);
     }
-    if !crate::cli::upgrade::trial::is_candidate() && migration::run().await == Migrated::NeedsRestart {
-        tracing::info!("the service restarts under its new systemd unit");
-        // Otherwise systemd would count the exit as a failed start.
-        notify_ready_and_alive();
-        return Ok(Ending::Exit);
-    }
+
     tracing::info!(cluster = %settings.cluster, servers = settings.servers, token = %loaded.token_source, kind = settings.token.kind(), "configuration read");
     let metrics = Metrics::start(settings.metrics_listen);
     let mut parking =
@@ -110,41 +99,10 @@ async fn serve(flags: &Flags, world_slot: &mut Option<engine::RealWorld>) -> any
     let mut rescue = Rescue::default();
     // A stand-in answers health checks while Muster is down. Stop it, because it holds the gossip port.
     fallback::stop_checks().await;
-    let world = loop {
-        // Remove a former floating address first, because it could be mistaken for the node's own address.
-        if let Err(error) = leftover::remove_unwanted(&settings.run_dir, settings.floating_address) {
-            tracing::warn!("the former floating address stays until a reboot: {error:#}");
-        }
-        let mut why = match engine::begin(&loaded, flags, &features::list()).await {
-            Ok(world) => break world,
-            Err(why) => why,
-        };
-
-        if why.rule == Rule::NoNodeAddress {
-            // The operator is advised to change a setting, so exit and reload once the files have changed.
-            if !loaded.fingerprint.is_unchanged() {
-                return Ok(Ending::Exit);
-            }
-            why.detail = engine::start::append_setting_origins(&why.detail, &loaded.shown).into();
-        }
-        // The cluster's settings may be the cause. If `rescue` obtains newer ones, exit to load them. It must not write
-        // to a state directory that belongs to another Muster.
-        let is_foreign_state = why.has_any_rule(&[Rule::AlreadyRunning, Rule::LedgerNewer]);
-        if !is_foreign_state && rescue.update_settings(&Env::of_process(), flags) {
-            return Ok(Ending::Exit);
-        }
-
-        let is_ledger_unwritable = why.rule == Rule::LedgerUnwritable;
-        let is_port_free = why.rule != Rule::AlreadyRunning;
-        parking.report(why, &metrics);
-        // Serve the status only during this delay, because the next attempt needs the port.
-        let _listener = if is_port_free { serve_while_parked(&settings) } else { None };
-        tokio::time::sleep(RETRY_DELAY).await;
-        if is_ledger_unwritable {
-            // A service manager's sandbox may show a disk as read-only after it was fixed. Only a restart clears that.
-            anyhow::bail!("the ledger cannot be written; the next start checks again");
-        }
+    let Some(world) = retry_until_begun(&loaded, flags, &metrics, &mut parking, &mut rescue).await? else {
+        return Ok(Ending::Exit);
     };
+
     let world = world_slot.insert(world);
     world.attach_metrics(metrics);
     world.watch_config(watch);
@@ -157,6 +115,78 @@ async fn serve(flags: &Flags, world_slot: &mut Option<engine::RealWorld>) -> any
     // A candidate always exits, because the installed binary restarts it.
     let restarts_in_place = world.restarts_in_place() && !crate::cli::upgrade::trial::is_candidate();
     Ok(if restarts_in_place { Ending::RestartInPlace } else { Ending::Exit })
+}
+
+fn log_remarks(loaded: &Loaded) {
+    for why in loaded.list_warnings() {
+        tracing::warn!(rule = %why.rule, next = %why.next, "{}", why.detail);
+    }
+    for line in &loaded.overridden {
+        tracing::info!("{}", line.text);
+    }
+}
+
+/// Carries out a due upgrade of Muster, or a migration of its service. Returns how to end if either needs a restart.
+async fn upgrade_and_migrate(settings: &Settings) -> Option<Ending> {
+    // If an upgrade of Muster is due, first run the new binary on trial, as the "candidate".
+    let is_new_binary_installed = crate::cli::upgrade::trial::run(settings, notify_ready_and_alive).await;
+    if is_new_binary_installed {
+        return Some(Ending::RestartInPlace);
+    }
+    if !crate::cli::upgrade::trial::is_candidate() && migration::run().await == Migrated::NeedsRestart {
+        tracing::info!("the service restarts under its new systemd unit");
+        // Otherwise systemd would count the exit as a failed start.
+        notify_ready_and_alive();
+        return Some(Ending::Exit);
+    }
+    None
+}
+
+/// Tries to start the engine until it succeeds, and reports each obstacle meanwhile. `None` means that the settings
+/// have changed, so the process must exit to load them.
+async fn retry_until_begun(
+    loaded: &Loaded,
+    flags: &Flags,
+    metrics: &Metrics,
+    parking: &mut ParkedReporter<'_>,
+    rescue: &mut Rescue,
+) -> anyhow::Result<Option<engine::RealWorld>> {
+    let settings = &loaded.settings;
+    loop {
+        // Remove a former floating address first, because it could be mistaken for the node's own address.
+        if let Err(error) = leftover::remove_unwanted(&settings.run_dir, settings.floating_address) {
+            tracing::warn!("the former floating address stays until a reboot: {error:#}");
+        }
+        let mut why = match engine::begin(loaded, flags, &features::list()).await {
+            Ok(world) => return Ok(Some(world)),
+            Err(why) => why,
+        };
+
+        if why.rule == Rule::NoNodeAddress {
+            // The operator is advised to change a setting, so exit and reload once the files have changed.
+            if !loaded.fingerprint.is_unchanged() {
+                return Ok(None);
+            }
+            why.detail = engine::start::append_setting_origins(&why.detail, &loaded.shown).into();
+        }
+        // The cluster's settings may be the cause. If `rescue` obtains newer ones, exit to load them. It must not write
+        // to a state directory that belongs to another Muster.
+        let is_foreign_state = why.has_any_rule(&[Rule::AlreadyRunning, Rule::LedgerNewer]);
+        if !is_foreign_state && rescue.update_settings(&Env::of_process(), flags) {
+            return Ok(None);
+        }
+
+        let is_ledger_unwritable = why.rule == Rule::LedgerUnwritable;
+        let is_port_free = why.rule != Rule::AlreadyRunning;
+        parking.report(why, metrics);
+        // Serve the status only during this delay, because the next attempt needs the port.
+        let _listener = if is_port_free { serve_while_parked(settings) } else { None };
+        tokio::time::sleep(RETRY_DELAY).await;
+        if is_ledger_unwritable {
+            // A service manager's sandbox may show a disk as read-only after it was fixed. Only a restart clears that.
+            anyhow::bail!("the ledger cannot be written; the next start checks again");
+        }
+    }
 }
 
 /// Reads the configuration until it is valid. A half-written file causes one clear message and a retry, never

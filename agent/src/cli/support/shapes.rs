@@ -146,27 +146,7 @@ fn named_values(line: &str, pair: &mut NameAndValue) -> Vec<Range<usize>> {
 fn value_of(line: &str, at: usize, name: &str) -> Option<Range<usize>> {
     let before = &line[..at];
     let after = &line[at + name.len()..];
-    // Skip the closing quote of a quoted name.
-    let after_quote = after.trim_start_matches(['\\', '"', '\'']);
-    let is_name_quoted = after_quote != after;
-    // The separator decides how far an unquoted value reaches.
-    let (rest, unquoted_length): (&str, fn(&str) -> usize) =
-        match after_quote.trim_start().split_at_checked(1)? {
-            // A field of a Go struct: `{Token:value`.
-            (":", rest) if !is_name_quoted && before.contains('{') => (rest, go_field_length),
-            // A line of YAML, or an HTTP header.
-            (":", rest) if begins_message(before) || name.eq_ignore_ascii_case("authorization") => {
-                (rest, str::len)
-            }
-            (":" | "=", rest) => (rest, word_length),
-            // A list of arguments: `"--token", "value"`.
-            (",", rest) if name.starts_with("--") => (rest, word_length),
-            // `--token value`, or `Bearer value` (`Bearer` is no secret's name), but not prose such as `token expired`.
-            _ if after_quote.starts_with(' ') && (name.starts_with('-') || !is_secret_name(name)) => {
-                (after_quote, word_length)
-            }
-            _ => return None,
-        };
+    let AfterSeparator { rest, unquoted_length } = skip_separator(before, name, after)?;
 
     // In `Token: Name:x` and in `token= name=x`, the secret is empty, and what follows is the next field.
     let is_next_field = rest.starts_with(' ') && (after.starts_with('=') || starts_go_field(&rest[1..]));
@@ -190,6 +170,38 @@ fn value_of(line: &str, at: usize, name: &str) -> Option<Range<usize>> {
             let is_keyword = KEYWORDS.contains(&first_word.trim_end_matches(['-', '+']));
             (!is_keyword).then_some(start..start + value.len())
         }
+    }
+}
+
+struct AfterSeparator<'a> {
+    rest: &'a str,
+    /// Measures a value that has no quotes. How far it reaches depends on the separator.
+    unquoted_length: fn(&str) -> usize,
+}
+
+/// Skips what separates `name` from its value. `before` and `after` are the line's text on either side of the name.
+/// `None` if no value follows.
+fn skip_separator<'a>(before: &str, name: &str, after: &'a str) -> Option<AfterSeparator<'a>> {
+    // Skip the closing quote of a quoted name.
+    let after_quote = after.trim_start_matches(['\\', '"', '\'']);
+    let is_name_quoted = after_quote != after;
+    match after_quote.trim_start().split_at_checked(1)? {
+        // A field of a Go struct: `{Token:value`.
+        (":", rest) if !is_name_quoted && before.contains('{') => {
+            Some(AfterSeparator { rest, unquoted_length: go_field_length })
+        }
+        // A line of YAML, or an HTTP header.
+        (":", rest) if begins_message(before) || name.eq_ignore_ascii_case("authorization") => {
+            Some(AfterSeparator { rest, unquoted_length: str::len })
+        }
+        (":" | "=", rest) => Some(AfterSeparator { rest, unquoted_length: word_length }),
+        // A list of arguments: `"--token", "value"`.
+        (",", rest) if name.starts_with("--") => Some(AfterSeparator { rest, unquoted_length: word_length }),
+        // `--token value`, or `Bearer value` (`Bearer` is no secret's name), but not prose such as `token expired`.
+        _ if after_quote.starts_with(' ') && (name.starts_with('-') || !is_secret_name(name)) => {
+            Some(AfterSeparator { rest: after_quote, unquoted_length: word_length })
+        }
+        _ => None,
     }
 }
 

@@ -16,6 +16,7 @@ use muster_client::cli::terminal::Terminal;
 use muster_client::cli::workstation::print_token;
 use muster_client::cli::{DONE, FAILED, output, runtime};
 use muster_config::token::next_token_file;
+use muster_core::config::Settings;
 use muster_core::config::next_token::{NextToken, Stage};
 use muster_core::decide::admission::Operation;
 use muster_core::decide::admission::requirements::check_token_rotation;
@@ -169,7 +170,6 @@ fn await_new_binding(ctx: &Invocation, group: &str) -> anyhow::Result<bool> {
 /// Gives the cluster another token, and waits until every machine that runs uses it.
 pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     let server = ServingServer::here(ctx, "muster token rotate")?;
-    let state_dir = &server.settings.state_dir;
     let old = server.settings.token.cluster().context(NO_CLUSTER_TOKEN)?;
     let new = begin(&server, old, args)?;
     // The change continues without this command, so the token is printed before anything can interrupt it.
@@ -178,46 +178,11 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
         eprintln!("The new token could not be printed: {cause}. When the change is over: muster token show");
     }
 
-    let is_finished = || find_unfinished_rotation(state_dir, old).is_none();
-    if !server.follow_rotation(Rotation::Token, ROTATION_TIMEOUT, is_finished)? {
-        bail!(
-            "the token is not changed everywhere yet. This continues by itself, so keep the new token that was printed. To see what it \
-             waits for: muster why"
-        );
-    }
-    let settings = ctx.settings()?;
-    if settings.token.cluster() != Some(&new) {
-        bail!(
-            "another server changed the token at the same time, and its token won. Discard the one that was printed, and run: muster token show"
-        );
-    }
-
+    let settings = await_new_token(ctx, &server, old, &new)?;
     // Wait for the new role binding before the backup, so that a restore does not bring the old one back.
     let are_kubeconfigs_revoked = await_new_binding(ctx, &find_admin_group(&settings.cluster, &new))?;
-    if backup::refusal_if_external(&settings).is_none() {
-        match backup::make_manual_backup(ctx, &settings) {
-            Ok(backup) => eprintln!("Backup {} was made. Only the new token decrypts it.", backup.id),
-            Err(error) => eprintln!("No backup was made: {error:#}. Run: muster backup now"),
-        }
-    }
-    eprintln!("The token is changed. Your token files still have the old one.");
-    eprintln!("Keep the new token outside the cluster, too. It also opens the older backups.");
-    if are_kubeconfigs_revoked {
-        eprintln!("Administrators' kubeconfigs have lost their rights. For a new one: muster kubeconfig");
-        eprintln!("Those from before Muster 0.8.0, and those with --user, work until they expire.");
-    } else {
-        eprintln!(
-            "Administrators' kubeconfigs may still have their rights. Muster keeps trying; see: muster why"
-        );
-    }
-    // A token at its length limit drops its oldest predecessors. Three entries of its history do not count as recent
-    // changes: the token itself, the cluster's first token, and the one that is kept for k3s's passwords.
-    if successor::is_at_length_limit(&new) {
-        let changes = successor::token_history(&new).len().saturating_sub(3);
-        eprintln!(
-            "A token opens only backups from the last {changes} changes. If you archive backups for longer, archive this token with them."
-        );
-    }
+    back_up_with_new_token(ctx, &settings);
+    print_token_advice(&new, are_kubeconfigs_revoked);
 
     // Each rotation adds a part to the token. The passwords are new if they are derived from that newest part.
     let has_new_passwords = successor::password_sources(&new).first() == Some(&successor::key_source(&new));
@@ -233,17 +198,77 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
         PasswordOutcome::Changing
     };
 
+    let state_dir = &server.settings.state_dir;
     let rotation = next_token_file::FILE.read(state_dir).required("the new token is not saved")?;
     if rotation.leaked {
-        let gets_token = |id: &str| id.parse().is_ok_and(|id| rotation.members.contains(&id));
-        eprintln!("\nThese other machines get it. If one is not yours, power it off, and run this again:");
-        for peer in server.status.peers.iter().filter(|peer| gets_token(&peer.id)) {
-            eprintln!("  {}  {}", peer.name, peer.address);
-        }
+        print_recipients(&server, &rotation);
     }
     if has_new_passwords {
         eprintln!("\n{}", if rotation.leaked { WORKER_ADVICE_AFTER_LEAK } else { WORKER_ADVICE });
     }
     eprintln!("{}", passwords::describe_old_token(outcome));
     Ok(if args.wait && outcome == PasswordOutcome::Changing { FAILED } else { DONE })
+}
+
+/// Waits until the rotation is over, and returns the settings from then. Fails unless they have the token `new`.
+fn await_new_token(
+    ctx: &Invocation,
+    server: &ServingServer<'_>,
+    old: &Secret,
+    new: &Secret,
+) -> anyhow::Result<Settings> {
+    let is_finished = || find_unfinished_rotation(&server.settings.state_dir, old).is_none();
+    if !server.follow_rotation(Rotation::Token, ROTATION_TIMEOUT, is_finished)? {
+        bail!(
+            "the token is not changed everywhere yet. This continues by itself, so keep the new token that was printed. To see what it \
+             waits for: muster why"
+        );
+    }
+    let settings = ctx.settings()?;
+    if settings.token.cluster() != Some(new) {
+        bail!(
+            "another server changed the token at the same time, and its token won. Discard the one that was printed, and run: muster token show"
+        );
+    }
+    Ok(settings)
+}
+
+/// Makes a backup, unless the cluster is in an external database. A failure is only reported.
+fn back_up_with_new_token(ctx: &Invocation, settings: &Settings) {
+    if backup::refusal_if_external(settings).is_none() {
+        match backup::make_manual_backup(ctx, settings) {
+            Ok(backup) => eprintln!("Backup {} was made. Only the new token decrypts it.", backup.id),
+            Err(error) => eprintln!("No backup was made: {error:#}. Run: muster backup now"),
+        }
+    }
+}
+
+fn print_token_advice(new: &Secret, are_kubeconfigs_revoked: bool) {
+    eprintln!("The token is changed. Your token files still have the old one.");
+    eprintln!("Keep the new token outside the cluster, too. It also opens the older backups.");
+    if are_kubeconfigs_revoked {
+        eprintln!("Administrators' kubeconfigs have lost their rights. For a new one: muster kubeconfig");
+        eprintln!("Those from before Muster 0.8.0, and those with --user, work until they expire.");
+    } else {
+        eprintln!(
+            "Administrators' kubeconfigs may still have their rights. Muster keeps trying; see: muster why"
+        );
+    }
+    // A token at its length limit drops its oldest predecessors. Three entries of its history do not count as recent
+    // changes: the token itself, the cluster's first token, and the one that is kept for k3s's passwords.
+    if successor::is_at_length_limit(new) {
+        let changes = successor::token_history(new).len().saturating_sub(3);
+        eprintln!(
+            "A token opens only backups from the last {changes} changes. If you archive backups for longer, archive this token with them."
+        );
+    }
+}
+
+/// Lists the other machines that get the new token, so that the operator can spot an intruder's.
+fn print_recipients(server: &ServingServer<'_>, rotation: &NextToken) {
+    let gets_token = |id: &str| id.parse().is_ok_and(|id| rotation.members.contains(&id));
+    eprintln!("\nThese other machines get it. If one is not yours, power it off, and run this again:");
+    for peer in server.status.peers.iter().filter(|peer| gets_token(&peer.id)) {
+        eprintln!("  {}  {}", peer.name, peer.address);
+    }
 }

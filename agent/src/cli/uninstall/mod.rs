@@ -78,21 +78,41 @@ struct Uninstall {
     kept: Option<KeptFiles>,
 }
 
+/// What the ledger says about this machine.
+struct LedgerFacts {
+    is_agent: bool,
+    /// Also true if the ledger cannot be read.
+    may_be_member: bool,
+    records_data: bool,
+}
+
+impl LedgerFacts {
+    fn read(state_dir: &Path) -> Self {
+        match ledger::peek(state_dir) {
+            Ok(Some(record)) => Self {
+                is_agent: record.role() == Some(Role::Agent),
+                may_be_member: record.role().is_some(),
+                records_data: record.data != Data::None,
+            },
+            Ok(None) => Self { is_agent: false, may_be_member: false, records_data: false },
+            Err(_) => Self { is_agent: false, may_be_member: true, records_data: false },
+        }
+    }
+}
+
 pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result<u8> {
     require_root("muster uninstall changes this machine")?;
     let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
-    let (runtime, status) = (runtime()?, ctx.status().ok());
+    let runtime = runtime()?;
+    let status = ctx.status().ok();
     let paths = Paths::new(&data_dir(ctx), &ctx.state_dir());
-    let record = ledger::peek(&paths.state_dir);
-    let role = record.as_ref().ok().and_then(|record| record.as_ref()?.role());
+    let ledger = LedgerFacts::read(&paths.state_dir);
     let is_muster_enabled =
         runtime.block_on(init.state("muster")).into_result()?.is_some_and(|unit| unit.enabled);
-    let may_be_member = role.is_some() || record.is_err();
-    let exit = Exit::of(may_be_member, status.as_ref().and_then(status::current), is_muster_enabled);
-    let ledger_records_data = matches!(record, Ok(Some(record)) if record.data != Data::None);
+    let exit = Exit::of(ledger.may_be_member, status.as_ref().and_then(status::current), is_muster_enabled);
     let plan = Uninstall {
         args,
-        owns_k3s: owns_k3s(&paths, ledger_records_data)?,
+        owns_k3s: owns_k3s(&paths, ledger.records_data)?,
         exit: if args.give_up_cluster { Exit::None } else { exit },
         check: WipeCheck::new(ctx, &paths, /* password */ None, args.give_up_cluster),
         kept: if args.purge { None } else { Some(KeptFiles::find(ctx, &paths)?) },
@@ -118,6 +138,8 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
             bail!("this machine could not leave its cluster, and nothing was removed");
         }
     }
+
+    // Ask for the name while Muster still runs. It is needed for the hint at the end.
     let name = ctx.status().map_or_else(|_| "NAME".to_owned(), |status| status.node.name);
     let admitted = runtime.block_on(plan.stop(&*init))?;
     if let Err(error) = runtime.block_on(fallback::remove(&ctx.run_dir())) {
@@ -126,15 +148,20 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
     if let Err(error) = runtime.block_on(plan.remove(&*init, admitted)) {
         bail!("{error:#}. To continue, run this command again");
     }
+
     println!("Muster is uninstalled.");
-    if plan.exit != Exit::None && role == Some(Role::Agent) {
+    if plan.exit != Exit::None && ledger.is_agent {
         println!("To delete this machine's Node, on a server: muster remove {name}");
     }
+    print_hint_if_packaged();
+    Ok(DONE)
+}
+
+fn print_hint_if_packaged() {
     let packaged_binary = fs::known_there(Path::new(PACKAGED_MUSTER));
     if packaged_binary.assume_absent("at worst, the hint below is not printed").is_some() {
         println!("Its package is still installed: apt purge muster, or rpm -e muster");
     }
-    Ok(DONE)
 }
 
 /// k3s's data directory, even if the rest of the configuration is invalid.

@@ -6,6 +6,7 @@ pub(super) mod self_upgrade;
 pub(super) mod trial;
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -270,17 +271,9 @@ fn k3s(
     let ServingServer { settings, record, status, .. } = &here;
     require_admission(status, Operation::UpgradeK3s)?;
 
-    let configured = &*settings.k3s.version;
-    let servers = machines(status).into_iter().filter(|machine| machine.role == Role::Server);
     // The settings for the new release, without the configured checksum, which pins the configured release.
     let unpinned = K3sSettings { version: release.to_owned(), sha256: None, ..settings.k3s.clone() };
-    let preconditions = K3sUpgrade {
-        release,
-        configured_release: settings.k3s.is_version_explicit.then_some(configured),
-        running_releases: servers.filter_map(|machine| machine.runs).collect(),
-        pinned_release: (settings.k3s.sha256.is_some() && sums.is_empty()).then_some(configured),
-        mirror: list_self_verified_mirrors(&unpinned).first().map(ToString::to_string),
-    };
+    let preconditions = gather_preconditions(status, &settings.k3s, release, &unpinned, &sums);
     let already_runs_on_a_server = preconditions.running_releases.contains(&release);
     preconditions.check().map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
     gateway_api::check(ctx, &settings.k3s, &preconditions)?;
@@ -293,7 +286,8 @@ fn k3s(
 
     if rehearses && !already_runs_on_a_server {
         let given_sum = Arch::here().and_then(|arch| sums.get(&arch.to_string()));
-        let configured_sum = if configured == release { settings.k3s.sha256.as_ref() } else { None };
+        let is_configured_release = settings.k3s.version == release;
+        let configured_sum = if is_configured_release { settings.k3s.sha256.as_ref() } else { None };
         let sha256 = configured_sum.or(given_sum).cloned();
         super::backup::rehearse_release(ctx, settings, &K3sSettings { sha256, ..unpinned })?;
     }
@@ -302,9 +296,38 @@ fn k3s(
     let number = record.wanted_upgrade().map_or(0, |wanted| wanted.number) + 1;
     let outage = here.restart_stops_api();
     let upgrade = Upgrade { outage, sums, ..Upgrade::new(number, release, here.cluster.clone()) };
+    order_k3s_upgrade(ctx, &settings.state_dir, release, &upgrade, wait)
+}
 
+/// `configured` has the present settings, and `unpinned` those for the new release.
+fn gather_preconditions<'a>(
+    status: &'a Status,
+    configured: &'a K3sSettings,
+    release: &'a str,
+    unpinned: &K3sSettings,
+    sums: &BTreeMap<String, String>,
+) -> K3sUpgrade<'a> {
+    let servers = machines(status).into_iter().filter(|machine| machine.role == Role::Server);
+    let has_only_configured_sum = configured.sha256.is_some() && sums.is_empty();
+    K3sUpgrade {
+        release,
+        configured_release: configured.is_version_explicit.then_some(configured.version.as_str()),
+        running_releases: servers.filter_map(|machine| machine.runs).collect(),
+        pinned_release: has_only_configured_sum.then_some(configured.version.as_str()),
+        mirror: list_self_verified_mirrors(unpinned).first().map(ToString::to_string),
+    }
+}
+
+/// Submits the request, follows it for as long as `wait` says, and returns the exit code.
+fn order_k3s_upgrade(
+    ctx: &Invocation,
+    state_dir: &Path,
+    release: &str,
+    upgrade: &Upgrade,
+    wait: Wait,
+) -> anyhow::Result<u8> {
     let submit = || {
-        requests::submit(&settings.state_dir, &upgrade)?;
+        requests::submit(state_dir, upgrade)?;
         paragraph!(
             "Every server gets {release} now. Then they restart one at a time, and the agents follow."
         );
@@ -312,7 +335,7 @@ fn k3s(
         Ok(())
     };
     let follow = Follow { wait, settle_time: SETTLE_PERIOD, ..Follow::default() };
-    let answer = submit_and_follow(ctx, follow, submit, |status| read_k3s_upgrade(status, &upgrade))?;
+    let answer = submit_and_follow(ctx, follow, submit, |status| read_k3s_upgrade(status, upgrade))?;
     Ok(answer.conclude(&format!("Done: every machine that answers runs k3s {release}."), SEE_PROGRESS))
 }
 

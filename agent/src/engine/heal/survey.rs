@@ -246,12 +246,7 @@ impl Sensor for SurveyTask {
     async fn read(&mut self, output: &Output<Findings>) -> Duration {
         let (surveyor, began) = (&self.surveyor, clock::now());
         let input = self.input.borrow().clone();
-        let mut names = input.member_names.clone();
-        // Fetch only terminated machines that still have a Node, because the others stay in `terminated` for a day.
-        if let Some(census) = output.peek(|last| last.found.census.clone()) {
-            names
-                .extend(input.terminated.intersection(&census.names).take(MAX_TERMINATED_PER_ROUND).cloned());
-        }
+        let mut names = list_nodes_to_read(&input, output);
 
         // In a cloud, the healer also reads the Nodes whose kubelet is overdue with the renewal of its Lease.
         let watches_kubelets = input.has_cloud && output.peek(|last| is_held_here(&last.found.lease));
@@ -279,20 +274,12 @@ impl Sensor for SurveyTask {
         };
 
         let steady = surveyor.is_steady(&lease, &nodes, &reach);
-        if is_held_here(&lease) {
-            surveyor.take_census_if_due(output, &input).await;
-        } else if lease.yes().is_some_and(|holder| holder.id != surveyor.id) {
-            output.amend(|last| last.found.census = None);
-        }
+        update_census(surveyor, &lease, &input, output).await;
 
         output.update(|last| {
-            // A Lease's deadline moves with every renewal, which must not wake the loop.
-            let holder = |lease: &Known<LeaseHolder>| {
-                lease.yes().map(|holder| (holder.id.clone(), holder.until.is_some()))
-            };
             let found = &mut last.found;
-            let changed = holder(&found.lease) != holder(&lease)
-                || holder(&found.turn) != holder(&turn)
+            let changed = has_holder_changed(&found.lease, &lease)
+                || has_holder_changed(&found.turn, &turn)
                 || found.nodes != nodes
                 || found.reach != reach;
             (found.lease, found.turn, found.nodes, found.reach) = (lease, turn, nodes, reach);
@@ -308,6 +295,37 @@ impl Sensor for SurveyTask {
         (last.found.lease, last.found.nodes, last.found.reach) = Default::default();
         last.found.census = None;
     }
+}
+
+/// The Nodes of etcd's members and of terminated machines.
+fn list_nodes_to_read(input: &SurveyInput, output: &Output<Findings>) -> BTreeSet<String> {
+    let mut names = input.member_names.clone();
+    // Fetch only terminated machines that still have a Node, because the others stay in `terminated` for a day.
+    if let Some(census) = output.peek(|last| last.found.census.clone()) {
+        names.extend(input.terminated.intersection(&census.names).take(MAX_TERMINATED_PER_ROUND).cloned());
+    }
+    names
+}
+
+/// Only the healer has a census: it takes one when due, and drops it once another server holds the healer's Lease.
+async fn update_census(
+    surveyor: &Surveyor,
+    healer_lease: &Known<LeaseHolder>,
+    input: &SurveyInput,
+    output: &Output<Findings>,
+) {
+    if is_held_here(healer_lease) {
+        surveyor.take_census_if_due(output, input).await;
+    } else if healer_lease.yes().is_some_and(|holder| holder.id != surveyor.id) {
+        output.amend(|last| last.found.census = None);
+    }
+}
+
+/// Ignores the time of the Lease's deadline, because it moves with every renewal, which must not wake the loop.
+fn has_holder_changed(before: &Known<LeaseHolder>, after: &Known<LeaseHolder>) -> bool {
+    let summarize =
+        |lease: &Known<LeaseHolder>| lease.yes().map(|holder| (holder.id.clone(), holder.until.is_some()));
+    summarize(before) != summarize(after)
 }
 
 /// Whether this server holds the Lease. `until` is set only for this server's own Lease.

@@ -155,10 +155,7 @@ impl K3s {
     pub(crate) fn check_files(&mut self, now: Instant, record: &Record) {
         let Some(facts) = self.facts() else { return };
         let Some(role) = self.find_role_to_check(record) else {
-            self.fetch.has_replaced_broken.store(false, Ordering::Relaxed);
-            if self.file_check_scope.take().is_some() {
-                self.file_check.stop();
-            }
+            self.stop_file_check();
             return;
         };
         let is_ready = facts.node_ready() == Known::Yes(true);
@@ -175,9 +172,8 @@ impl K3s {
             _ => (now, Scope::default()),
         };
         let has_crashed = last_scope.has_crashed || (has_restarted && !is_ready);
-        let start_allowance =
-            START_ALLOWANCE + muster_core::k3s::damage::time_to_load(damage::etcd_bytes(&self.paths));
-        let reads_large_files = last_scope.reads_large_files || has_crashed || now - since >= start_allowance;
+        let is_start_overdue = now - since >= self.start_allowance();
+        let reads_large_files = last_scope.reads_large_files || has_crashed || is_start_overdue;
         let scope =
             Scope { is_member_server: record.is_member_server(), reads_large_files, is_ready, has_crashed };
 
@@ -192,19 +188,36 @@ impl K3s {
             self.file_check_scope = Some((since, scope));
             self.file_check.stop();
         }
+        self.run_file_check(scope);
+
+        // Copy the node's password while it is known to work, so that a damaged one can be restored.
+        let has_become_ready = is_ready && has_scope_changed;
+        if has_become_ready && let Err(error) = damage::copy_password(&self.paths, role) {
+            tracing::warn!(error = %chain(&error), "the node's password could not be copied");
+        }
+    }
+
+    /// Starts the background check, unless it already runs.
+    fn run_file_check(&mut self, scope: Scope) {
         let paths = &self.paths;
-        self.file_check.run_if(true, || FileCheck {
+        self.file_check.run_if(/* wanted */ true, || FileCheck {
             paths: paths.clone(),
             scope,
             last: DamageSeen::default(),
             interval: CONFIRM_DELAY,
         });
+    }
 
-        // Copy the node's password while it is known to work, so that a damaged one can be restored.
-        let has_become_ready = is_ready && has_scope_changed;
-        if has_become_ready && let Err(error) = damage::copy_password(paths, role) {
-            tracing::warn!(error = %chain(&error), "the node's password could not be copied");
+    fn stop_file_check(&mut self) {
+        self.fetch.has_replaced_broken.store(false, Ordering::Relaxed);
+        if self.file_check_scope.take().is_some() {
+            self.file_check.stop();
         }
+    }
+
+    /// How long k3s may take to start, including the time to load etcd's data.
+    fn start_allowance(&self) -> Duration {
+        START_ALLOWANCE + muster_core::k3s::damage::time_to_load(damage::etcd_bytes(&self.paths))
     }
 
     /// This machine's role. `None` while its k3s is not Muster's to repair, or is not expected to run.

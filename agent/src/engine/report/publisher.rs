@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,6 +47,13 @@ impl Published {
     }
 }
 
+/// What is published together with the status. A field is `None` if that part is left out this time.
+struct Extras {
+    /// The state directory, from which the log is read.
+    log_dir: Option<PathBuf>,
+    settings: Option<PublishedSettings>,
+}
+
 impl Publisher {
     /// Starts a write if one is due. `status_hash` covers the parts of the status whose change is urgent.
     pub(super) fn update(
@@ -60,8 +67,7 @@ impl Publisher {
     ) {
         if let Some(Err(error)) = self.job.poll() {
             tracing::debug!("the status was not published: {error:#}");
-            self.log = None;
-            self.settings_published_at = None;
+            self.make_log_and_settings_due();
         }
         let is_due = self.status.is_none_or(|last| last.is_outdated(now, status_hash, STATUS_REFRESH));
         if self.job.is_pending() || !is_due {
@@ -71,35 +77,42 @@ impl Publisher {
         // A server that does not publish notes the time, too, so that it does not run `is_publisher` on every tick.
         self.status = Some(Published { at: now, version: status_hash });
         if !is_publisher(status) {
-            self.log = None;
-            self.settings_published_at = None;
+            self.make_log_and_settings_due();
             return;
         }
 
         let last_entry_number = status.decisions.last;
         let is_log_due =
             self.log.is_none_or(|last| last.is_outdated(now, last_entry_number, LOG_AND_SETTINGS_REFRESH));
+        let are_settings_due =
+            self.settings_published_at.is_none_or(|at| now >= at + LOG_AND_SETTINGS_REFRESH);
         if is_log_due {
             self.log = Some(Published { at: now, version: last_entry_number });
         }
-
-        let are_settings_due =
-            self.settings_published_at.is_none_or(|at| now >= at + LOG_AND_SETTINGS_REFRESH);
-        let settings = if are_settings_due { read_settings() } else { None };
         if are_settings_due {
             self.settings_published_at = Some(now);
         }
 
+        let settings = if are_settings_due { read_settings() } else { None };
+        let extras = Extras { log_dir: is_log_due.then(|| state_dir.to_owned()), settings };
+        self.begin_write(kube_client, status, extras);
+    }
+
+    fn make_log_and_settings_due(&mut self) {
+        self.log = None;
+        self.settings_published_at = None;
+    }
+
+    fn begin_write(&mut self, kube_client: Surveyor, status: &Status, extras: Extras) {
         let content = serde_json::to_vec(status);
         let server = status.node.name.clone();
-        let state_dir = state_dir.to_owned();
         self.job.begin(&Arc::clone(&kube_client.wake), async move {
             let api = kube_client.kube().required("there is no admin certificate")?;
             api.publish_report(ReportKind::Status, &server, &content?).await?;
-            if is_log_due {
-                api.publish_report(ReportKind::Log, &server, &read_log_end(&state_dir, LOG_BYTES)?).await?;
+            if let Some(log_dir) = extras.log_dir {
+                api.publish_report(ReportKind::Log, &server, &read_log_end(&log_dir, LOG_BYTES)?).await?;
             }
-            if let Some(settings) = settings {
+            if let Some(settings) = extras.settings {
                 api.publish_report(ReportKind::Settings, &server, &serde_json::to_vec(&settings)?).await?;
             }
             Ok(())

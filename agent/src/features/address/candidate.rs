@@ -88,6 +88,19 @@ struct Assigned {
     proxy: Option<ApiProxy>,
 }
 
+/// Whether the address must be added or renewed now.
+fn is_assignment_due(now: Instant, assigned: Option<&Assigned>, inputs: CandidateInputs) -> bool {
+    // A task that is ending renews the address at once, with a lifetime that outlasts Muster.
+    inputs.ending.is_some() || assigned.is_none_or(|assigned| now >= assigned.renew_at)
+}
+
+/// Drains and stops the proxy. If the address stays here, the proxy's clients reconnect and reach k3s directly.
+async fn end_proxy(assigned: Option<Assigned>) {
+    if let Some(proxy) = assigned.and_then(|assigned| assigned.proxy) {
+        proxy.end(DRAIN_TIMEOUT).await;
+    }
+}
+
 impl Candidate {
     pub(super) async fn run(self, mut inputs: watch::Receiver<CandidateInputs>) {
         if !self.is_balancer() {
@@ -156,30 +169,19 @@ impl Candidate {
         let floating = SocketAddr::new(self.address, self.checker.gossip_port);
         let mut link = Link::open(interface.clone(), floating, self.mailbox.clone(), self.contacts.clone())?;
         let began = clock::now();
-        // Take over an address that an earlier run has left on the interface.
-        let is_on_interface = leftover::is_assigned(self.address);
-        if !is_on_interface {
-            *assigned = None;
-        } else if !self.is_delegated() && assigned.is_none() {
-            let expires_at = began + ADDRESS_LIFETIME;
-            *assigned = Some(Assigned { expires_at, renew_at: began, proxy: None });
-        }
-        let node = self.checker.reader.own_address;
-        let identity = Identity { node, mac: interface.mac, is_delegated: self.is_delegated() };
-        let mut election = Election::new(began, identity, is_on_interface);
+        let mut election = self.begin_election(began, interface.mac, assigned);
         let mut paused_until = Instant::ZERO;
 
         loop {
             let now = clock::now();
             let inputs = *updates.borrow_and_update();
-            if assigned.as_ref().is_some_and(|assigned| now >= assigned.expires_at) {
-                *assigned = None;
-            }
+            assigned.take_if(|assigned| now >= assigned.expires_at);
             let is_held = self.is_held(assigned);
 
             // A task that is ending withdraws from the election, so that it is not chosen as a successor.
             let withdraws = inputs.ending.is_some() && !is_held && !election.is_handing_over();
-            let fitness = if withdraws || now < paused_until { None } else { self.rate_fitness(inputs) };
+            let is_paused = now < paused_until;
+            let fitness = if withdraws || is_paused { None } else { self.rate_fitness(inputs) };
             let conditions =
                 Conditions { fitness, lacks_carrier: interface.lacks_carrier(), ..inputs.conditions };
             let heard = link.take_heard()?;
@@ -188,17 +190,18 @@ impl Candidate {
             if self.is_delegated() {
                 programs::set_address_elsewhere(&self.run_dir, !wants_address);
             } else if wants_address {
-                // A task that is ending renews the address at once, with a lifetime that outlasts Muster.
-                let is_due = inputs.ending.is_some()
-                    || assigned.as_ref().is_none_or(|assigned| now >= assigned.renew_at);
-                if is_due && let Err(error) = self.add_or_renew(&interface, assigned, inputs) {
+                if is_assignment_due(now, assigned.as_ref(), inputs)
+                    && let Err(error) = self.add_or_renew(&interface, assigned, inputs)
+                {
                     paused_until = now + FAILURE_PAUSE;
                     self.report(Some(describe_unassigned(self.address, &error)));
                 }
             } else {
-                if is_held && election.is_reached() == Some(false) {
+                let is_unreachable_here = is_held && election.is_reached() == Some(false);
+                if is_unreachable_here {
                     tracing::warn!(address = %self.address, "other machines cannot connect to the floating address here");
                 }
+                // While another machine has the address, too, it is removed without waiting for clients.
                 let drain_timeout = if election.has_rival() { Duration::ZERO } else { DRAIN_TIMEOUT };
                 self.remove(&interface, assigned, drain_timeout).await;
             }
@@ -213,10 +216,7 @@ impl Candidate {
             self.publish(interface.mac, election.holder());
 
             if inputs.ending.is_some() && !election.is_handing_over() {
-                // If the address stays here, the proxy's clients reconnect and reach k3s directly.
-                if let Some(proxy) = assigned.take().and_then(|assigned| assigned.proxy) {
-                    proxy.end(DRAIN_TIMEOUT).await;
-                }
+                end_proxy(assigned.take()).await;
                 return Ok(());
             }
             tokio::select! {
@@ -225,6 +225,21 @@ impl Candidate {
                 () = tokio::time::sleep(election.next_round() - clock::now()) => {}
             }
         }
+    }
+
+    /// Creates the election's state, and brings `assigned` in line with what is on the interface.
+    fn begin_election(&self, began: Instant, mac: MacAddress, assigned: &mut Option<Assigned>) -> Election {
+        // Take over an address that an earlier run has left on the interface.
+        let is_on_interface = leftover::is_assigned(self.address);
+        if !is_on_interface {
+            *assigned = None;
+        } else if !self.is_delegated() && assigned.is_none() {
+            let expires_at = began + ADDRESS_LIFETIME;
+            *assigned = Some(Assigned { expires_at, renew_at: began, proxy: None });
+        }
+        let node = self.checker.reader.own_address;
+        let identity = Identity { node, mac, is_delegated: self.is_delegated() };
+        Election::new(began, identity, is_on_interface)
     }
 
     fn is_balancer(&self) -> bool {

@@ -8,6 +8,7 @@ mod sources;
 mod store_check;
 mod worker;
 
+use std::path::Path;
 use std::sync::Arc;
 
 use muster_config::K3S_TCP_PORTS;
@@ -25,7 +26,7 @@ use muster_features::backups::{
     BackupStep, Backups, BackupsSeen, RoutineStep, build_roster, warn_not_stored, writes_heartbeat,
 };
 use muster_k3s::backup::store::Store;
-use muster_k3s::backup::{BackupDir, BackupMaker, drill, exchange};
+use muster_k3s::backup::{BackupDir, BackupHeader, BackupMaker, drill, exchange};
 use muster_sys::edge::clock;
 use muster_sys::edge::fs::state::AnyStateFile;
 use muster_sys::edge::systemd::Init;
@@ -272,34 +273,13 @@ impl BackupDriver {
             && listing != self.last_listing
             && let Known::Yes(found) = backup_dir.list()
         {
-            let of_cluster = || {
-                let newest_first = found.iter().rev().map(|(header, _)| header);
-                newest_first.filter(|header| header.cluster_id == certificate.cluster_id)
-            };
-            let newest = of_cluster().next();
-            seen.local_backups.newest = newest.map(|header| header.id.clone()).unwrap_or_default();
-            seen.local_backups.data = newest.map(|header| {
-                let cluster = header.cluster_id.clone();
-                Box::new(BackupData { cluster, version: header.version(), sequence: header.sequence })
-            });
-            seen.local_backups.settings = of_cluster().filter_map(|header| header.settings).max();
-            let made_here =
-                of_cluster().find(|header| header.by == worker.maker.name).map(|header| header.id.clone());
-            seen.pending_upload =
-                made_here.filter(|id| worker.finder.store.is_some() && !backup_dir.is_stored(id));
+            note_local_backups(seen, worker, &certificate.cluster_id, &found);
             self.last_listing = listing;
         }
         seen.local_backups.stored =
             !seen.local_backups.newest.is_empty() && backup_dir.is_stored(&seen.local_backups.newest);
 
-        // Read the results of the drills from disk, because an operator may have tested a backup, too.
-        let state_dir = &worker.settings.state_dir;
-        let last_drill = drill::LAST_DRILL.read(state_dir).assume_absent("a backup is then tested again");
-        let passed_drill = last_drill.filter(|drill| drill.failed.is_none());
-        seen.local_backups.drilled = passed_drill.as_ref().map(|drill| drill.at_unix);
-        seen.local_backups.proven = passed_drill.map(|drill| drill.id);
-        seen.local_backups.verified =
-            drill::LAST_VERIFIED_AT.read(state_dir).assume_absent("it is verified again");
+        read_drill_results(seen, &worker.settings.state_dir);
 
         seen.now_unix = clock::wall_seconds();
         seen.store_check = self.store_check.output.peek(Clone::clone);
@@ -359,6 +339,40 @@ impl BackupDriver {
         }
         warnings
     }
+}
+
+/// Notes this cluster's newest backup, and the one that awaits its upload. `found` lists the oldest backup first.
+fn note_local_backups(
+    seen: &mut BackupsSeen,
+    worker: &Worker,
+    cluster_id: &ClusterId,
+    found: &[(BackupHeader, u64)],
+) {
+    let of_cluster = || {
+        let newest_first = found.iter().rev().map(|(header, _)| header);
+        newest_first.filter(|header| header.cluster_id == *cluster_id)
+    };
+    let newest = of_cluster().next();
+    seen.local_backups.newest = newest.map(|header| header.id.clone()).unwrap_or_default();
+    seen.local_backups.data = newest.map(|header| {
+        let cluster = header.cluster_id.clone();
+        Box::new(BackupData { cluster, version: header.version(), sequence: header.sequence })
+    });
+    seen.local_backups.settings = of_cluster().filter_map(|header| header.settings).max();
+    let made_here =
+        of_cluster().find(|header| header.by == worker.maker.name).map(|header| header.id.clone());
+    seen.pending_upload =
+        made_here.filter(|id| worker.finder.store.is_some() && !worker.finder.backup_dir.is_stored(id));
+}
+
+/// Reads the results of the drills from disk into `seen`, because an operator may have tested a backup, too.
+fn read_drill_results(seen: &mut BackupsSeen, state_dir: &Path) {
+    let last_drill = drill::LAST_DRILL.read(state_dir).assume_absent("a backup is then tested again");
+    let passed_drill = last_drill.filter(|drill| drill.failed.is_none());
+    seen.local_backups.drilled = passed_drill.as_ref().map(|drill| drill.at_unix);
+    seen.local_backups.proven = passed_drill.map(|drill| drill.id);
+    seen.local_backups.verified =
+        drill::LAST_VERIFIED_AT.read(state_dir).assume_absent("it is verified again");
 }
 
 #[cfg(test)]

@@ -110,15 +110,7 @@ impl Prober {
     async fn probe_all_targets(&mut self) -> anyhow::Result<Round> {
         let began = clock::now();
         let NetworkTargets { sources, mut addresses, policies } = self.load_targets(began).await?;
-        let dns = addresses.iter().find(|(target, _)| *target == Target::Dns).map(|(_, address)| *address);
-        if let Some(dns) = dns {
-            addresses.push((Target::HostDns, dns));
-            if self.resolves_outside_names().await {
-                addresses.push((Target::OutsideNames, dns));
-                let domains = network_probe::list_search_domains(&self.reader.paths).unwrap_or_default();
-                addresses.extend(domains.into_iter().map(|domain| (Target::SearchDomain(domain), dns)));
-            }
-        }
+        self.add_dns_targets(&mut addresses).await;
 
         let name = format!("kubernetes.default.svc.{}", self.cluster_domain);
         let mut probes = Vec::new();
@@ -160,6 +152,17 @@ impl Prober {
             results.push(ProbeResult { target, address, error });
         }
         Ok(Round { began_at: began, source, policies, results })
+    }
+
+    /// If the cluster's DNS is among the targets, adds the further checks of that DNS server.
+    async fn add_dns_targets(&self, addresses: &mut Vec<(Target, SocketAddr)>) {
+        let Some(&(_, dns)) = addresses.iter().find(|(target, _)| *target == Target::Dns) else { return };
+        addresses.push((Target::HostDns, dns));
+        if self.resolves_outside_names().await {
+            addresses.push((Target::OutsideNames, dns));
+            let domains = network_probe::list_search_domains(&self.reader.paths).unwrap_or_default();
+            addresses.extend(domains.into_iter().map(|domain| (Target::SearchDomain(domain), dns)));
+        }
     }
 
     async fn visit_ingress(&self, target: Target, address: SocketAddr) -> Option<ProbeResult> {

@@ -91,6 +91,7 @@ impl Tester {
             if progress.is_ok() {
                 api_answered_at = clock::now();
             }
+            let is_api_lost = clock::now() >= api_answered_at + BLOCKED_TIMEOUT;
             let failure = match progress {
                 Ok(Progress::Passed) => break Some(PodResult::Passed),
                 Ok(Progress::Skipped(reason)) => {
@@ -100,10 +101,11 @@ impl Tester {
                 Ok(Progress::Blocked(failed_part, cause)) if elapsed >= BLOCKED_TIMEOUT => {
                     Some((failed_part, brief(&cause)))
                 }
+                // A mere wait never replaces a cause that was already reported.
                 Ok(Progress::Waiting(step)) if elapsed >= WAITING_TIMEOUT && reported_cause.is_none() => {
                     Some((Part::Start, step.to_owned()))
                 }
-                Err(error) if clock::now() >= api_answered_at + BLOCKED_TIMEOUT => return Err(error.into()),
+                Err(error) if is_api_lost => return Err(error.into()),
                 Ok(_) | Err(_) => None,
             };
 

@@ -151,19 +151,14 @@ fn make_user_data(
         "name the file for the cluster token: --token-file token. Muster creates it if it is missing",
     )?;
     let saved_token = read_token_file(Path::new(token_path))?;
-    let token = match saved_token.clone() {
-        Some(GroupToken::Worker(_)) if !args.worker => {
-            bail!("{token_path} has a worker token. Add --worker, or name the cluster token")
-        }
-        Some(token) => token,
-        None => GroupToken::Cluster(generate_token()?),
-    };
+    let is_token_new = saved_token.is_none();
+    let token = choose_token(args, token_path, saved_token)?;
 
     let MachineSettings { loaded, mut files, warnings } = build_settings(args, flags, &token)?;
     let settings = &loaded.settings;
     let may_create_cluster = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
     ensure!(
-        may_create_cluster || saved_token.is_some(),
+        may_create_cluster || !is_token_new,
         "there is no file {token_path}. These machines only join a cluster, so they need its token"
     );
 
@@ -199,15 +194,29 @@ fn make_user_data(
     cloud_config::append_ssh_keys(&mut text, &keys);
     check_size(text.len(), args.cloud)?;
 
-    if saved_token.is_none()
-        && let Some(new_token) = token.cluster()
-    {
+    // Save a new token last, so that a refusal above leaves no file behind.
+    if is_token_new && let Some(new_token) = token.cluster() {
         save_token(Path::new(token_path), new_token)?;
         let note =
             format!("Saved a new cluster token in {token_path}. Keep it: you need it to decrypt backups.");
         notes.insert(0, note);
     }
     Ok(UserData { text, notes })
+}
+
+/// The token that was saved in `token_path`, or else a new cluster token, which is not saved yet.
+fn choose_token(
+    args: &UserDataArgs,
+    token_path: &str,
+    saved_token: Option<GroupToken>,
+) -> anyhow::Result<GroupToken> {
+    match saved_token {
+        Some(GroupToken::Worker(_)) if !args.worker => {
+            bail!("{token_path} has a worker token. Add --worker, or name the cluster token")
+        }
+        Some(token) => Ok(token),
+        None => Ok(GroupToken::Cluster(generate_token()?)),
+    }
 }
 
 /// The program that machines download, and the one for arm64 if that is another file.

@@ -5,7 +5,9 @@ use std::path::Path;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use muster_config::description::{DescribedFile, Description};
-use muster_config::{Env, ExplicitSetting, Flags, Loaded, NoK3sFiles, explicit_settings_with, load_with};
+use muster_config::{
+    Env, ExplicitSetting, Flags, K3sFiles, Loaded, NoK3sFiles, explicit_settings_with, load_with,
+};
 use muster_core::config::k3s_flags::describes_one_machine;
 use muster_core::gossip::WantedRole;
 use muster_core::identity::GroupToken;
@@ -38,42 +40,20 @@ pub(super) fn build_settings(
     token: &GroupToken,
 ) -> anyhow::Result<MachineSettings> {
     ensure!(flags.config_dir.is_none(), "give the machines' settings as one file: --settings FILE");
-    let mut flags = Flags { token_file: Some(TOKEN_FILE.to_owned()), ..flags.clone() };
-    if args.worker {
-        flags.role.get_or_insert_with(|| "agent".to_owned());
-    }
+    let root = TemporaryRoot::new(args, flags)?;
 
-    let root = tempfile::tempdir().context("cannot make a temporary directory")?;
-    let root = root.path();
-    let env = Env::default();
     // The `--settings` file is a "description": the settings, and a list of files to install with them. It is refused
     // if it has masks in place of secrets.
     let description = args.settings.as_deref().map(Description::read_listed).transpose()?;
     if let Some(description) = &description {
         description.refuse_masks()?;
-        write_beneath(root, Path::new(CONFIG_FILE), &description.settings)?;
+        write_beneath(root.path(), Path::new(CONFIG_FILE), &description.settings)?;
     }
     let listed_files = description.as_ref().map_or(&[][..], |description| &description.files);
 
-    // The options depend on the user's settings, so the settings are read before and after the options are added.
-    let users_settings = explicit_settings_with(&NoK3sFiles, root, &env, &flags);
-    write_beneath(root, Path::new(OPTIONS_FILE), &render_options(args, &users_settings)?)?;
-    let mut settings = explicit_settings_with(&NoK3sFiles, root, &env, &flags);
-    if let Some(setting) = settings.iter().find(|setting| PER_MACHINE_KEYS.contains(&setting.key)) {
-        bail!("{} describes one machine, and all machines get this file. Leave it out", setting.key);
-    }
-
-    // The loader checks the token and the files that the settings name, so they must be in the temporary root.
-    let token = match token {
-        GroupToken::Cluster(token) => token.expose(),
-        GroupToken::Worker(token) => token.expose(),
-    };
-    write_beneath(root, Path::new(TOKEN_FILE), token)?;
-    for file in read_named_files(args, &settings, listed_files)? {
-        write_beneath(root, &file.path, &file.content)?;
-    }
-    let loaded = load_with(&NoK3sFiles, root, &env, &flags)
-        .map_err(|errors| with_typed_paths(args, &errors.to_string()))?;
+    let mut settings = root.add_options()?;
+    root.add_token_and_files(token, &settings, listed_files)?;
+    let loaded = root.load(&NoK3sFiles)?;
     check_against_options(args, &loaded)?;
 
     if args.worker {
@@ -88,19 +68,82 @@ pub(super) fn build_settings(
         super::k3s_files::collect(args, description.as_ref(), &loaded.settings.k3s)?;
     // Load again with k3s's files, because the machines take some of their settings from those.
     let given_k3s_files = GivenFiles(&k3s_files);
-    let loaded_with_k3s_files = load_with(&given_k3s_files, root, &env, &flags)
-        .map_err(|errors| with_typed_paths(args, &errors.to_string()))?;
+    let loaded_with_k3s_files = root.load(&given_k3s_files)?;
     warnings.extend(given_k3s_files.check(&loaded_with_k3s_files.settings)?);
+    add_k3s_files(&mut files, k3s_files)?;
 
+    warnings.extend(warn_of_missing_keys(&settings, &files));
+    Ok(MachineSettings { loaded, files, warnings })
+}
+
+/// An empty directory that stands for a machine's `/`, so that the agent's own loader can check the settings.
+struct TemporaryRoot<'a> {
+    directory: tempfile::TempDir,
+    args: &'a UserDataArgs,
+    /// The flags as the machines would have them.
+    flags: Flags,
+}
+
+impl<'a> TemporaryRoot<'a> {
+    fn new(args: &'a UserDataArgs, flags: &Flags) -> anyhow::Result<Self> {
+        let mut flags = Flags { token_file: Some(TOKEN_FILE.to_owned()), ..flags.clone() };
+        if args.worker {
+            flags.role.get_or_insert_with(|| "agent".to_owned());
+        }
+        let directory = tempfile::tempdir().context("cannot make a temporary directory")?;
+        Ok(Self { directory, args, flags })
+    }
+
+    fn path(&self) -> &Path {
+        self.directory.path()
+    }
+
+    /// Writes this command's options as a drop-in, and returns all settings that are then set explicitly.
+    fn add_options(&self) -> anyhow::Result<Vec<ExplicitSetting>> {
+        let read_settings = || explicit_settings_with(&NoK3sFiles, self.path(), &Env::default(), &self.flags);
+        // The options depend on the user's settings, so the settings are read before and after the options are added.
+        let users_settings = read_settings();
+        write_beneath(self.path(), Path::new(OPTIONS_FILE), &render_options(self.args, &users_settings)?)?;
+        let settings = read_settings();
+        if let Some(setting) = settings.iter().find(|setting| PER_MACHINE_KEYS.contains(&setting.key)) {
+            bail!("{} describes one machine, and all machines get this file. Leave it out", setting.key);
+        }
+        Ok(settings)
+    }
+
+    /// Writes the token and the files that the settings name, because the loader checks them.
+    fn add_token_and_files(
+        &self,
+        token: &GroupToken,
+        settings: &[ExplicitSetting],
+        listed_files: &[DescribedFile],
+    ) -> anyhow::Result<()> {
+        let token = match token {
+            GroupToken::Cluster(token) => token.expose(),
+            GroupToken::Worker(token) => token.expose(),
+        };
+        write_beneath(self.path(), Path::new(TOKEN_FILE), token)?;
+        for file in read_named_files(self.args, settings, listed_files)? {
+            write_beneath(self.path(), &file.path, &file.content)?;
+        }
+        Ok(())
+    }
+
+    fn load(&self, k3s_files: &dyn K3sFiles) -> anyhow::Result<Loaded> {
+        load_with(k3s_files, self.path(), &Env::default(), &self.flags)
+            .map_err(|errors| with_typed_paths(self.args, &errors.to_string()))
+    }
+}
+
+/// Appends k3s's files to `files`. Refuses one whose path is taken.
+fn add_k3s_files(files: &mut Vec<MachineFile>, k3s_files: Vec<MachineFile>) -> anyhow::Result<()> {
     for file in k3s_files {
         let is_taken =
             file.path == Path::new(TOKEN_FILE) || files.iter().any(|other| other.path == file.path);
         ensure!(!is_taken, "the user-data has {} already", file.path.display());
         files.push(file);
     }
-
-    warnings.extend(warn_of_missing_keys(&settings, &files));
-    Ok(MachineSettings { loaded, files, warnings })
+    Ok(())
 }
 
 /// Warns if the backup credentials file seems to have no keys. Only a machine can test whether keys are valid.

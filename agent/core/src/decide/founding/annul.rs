@@ -550,17 +550,7 @@ pub(in crate::decide) fn plan_for_live_annulled_cluster(
     }
     let annulment = record.annulment.as_ref()?;
 
-    // An agent does not block a restore, because it moves to the restored cluster. This machine may have followed the
-    // annulment without learning of the backup, so it looks for several signs of a restore.
-    let survives_restore = |agent: &Claim| {
-        seen.is_being_restored(annulment.era)
-            || restore::find_backup_to_restore(seen, settings).is_some()
-            || has_restored_cluster(seen, agent)
-    };
-    let keeps_cluster_alive = |claim: &&Claim| {
-        holds_data(claim, annulment.era) && (claim.role == Role::Server || !survives_restore(claim))
-    };
-    let holder = seen.live().filter(keeps_cluster_alive).max_by_key(|claim| (claim.voter, &claim.owner))?;
+    let holder = find_live_holder(seen, settings, annulment.era)?;
     let cluster: &std::sync::Arc<Certificate> = holder.certificate.as_ref()?;
     let detail = format!(
         "era {} was annulled, and its cluster {} is in use on {}",
@@ -580,6 +570,26 @@ pub(in crate::decide) fn plan_for_live_annulled_cluster(
         let next = "waits until that cluster gives up its data or continues; then this machine joins";
         return Some(waits(Phase::Seeking, Why::new(Rule::AnnulledClusterLives, detail, next), WAITING_TICK));
     }
+    let next = return_to_cluster(record, cluster);
+    Some(commits(Phase::Joining, Why::new(Rule::AnnulmentUndone, detail, "this machine joins it"), next))
+}
+
+/// A live machine that keeps the cluster of the annulled `era` in use. A voter is preferred.
+fn find_live_holder<'a>(seen: &'a Observed, settings: &Settings, era: u64) -> Option<&'a Claim> {
+    // An agent does not block a restore, because it moves to the restored cluster. This machine may have followed the
+    // annulment without learning of the backup, so it looks for several signs of a restore.
+    let survives_restore = |agent: &Claim| {
+        seen.is_being_restored(era)
+            || restore::find_backup_to_restore(seen, settings).is_some()
+            || has_restored_cluster(seen, agent)
+    };
+    let keeps_cluster_alive =
+        |claim: &&Claim| holds_data(claim, era) && (claim.role == Role::Server || !survives_restore(claim));
+    seen.live().filter(keeps_cluster_alive).max_by_key(|claim| (claim.voter, &claim.owner))
+}
+
+/// The record with the annulment undone, so that this machine belongs to `cluster` again.
+fn return_to_cluster(record: &Record, cluster: &std::sync::Arc<Certificate>) -> Record {
     let mut next = Record::clone(record);
     if record.restores_alone() {
         alone::give_up(&mut next);
@@ -588,7 +598,7 @@ pub(in crate::decide) fn plan_for_live_annulled_cluster(
     next.certificate = Some(cluster.clone());
     next.ever_certified = true;
     next.annulment = None;
-    Some(commits(Phase::Joining, Why::new(Rule::AnnulmentUndone, detail, "this machine joins it"), next))
+    next
 }
 
 /// Whether a peer knows a later cluster with this agent's CA.

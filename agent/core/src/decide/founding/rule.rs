@@ -486,22 +486,25 @@ fn choose_proposal(
         );
     }
     if !may_propose_own {
-        let Some(first) = adoptable.first() else {
-            return Judgement::wait(
-                Phase::Electing,
-                Rule::VotedParametersDiffer,
-                "a cluster that may already exist has other settings than this machine has now".to_owned(),
-                "give every machine the settings with which it approved that cluster. If that is impossible: muster founding annul",
-            );
-        };
-        let (detail, next) = explain_silent_founder(own, first);
-        let moves = adoptable.iter().map(|certificate| Move::FetchCa(certificate.founder_address)).collect();
-        return Judgement {
-            moves,
-            ..Judgement::wait(Phase::Electing, Rule::VotedFounderSilent, detail, next)
-        };
+        return wait_for_voted_cluster(own, &adoptable);
     }
     propose_own_cluster(own, voters, inputs)
+}
+
+/// Waits, because a cluster that has votes may be chosen already, but cannot be proposed now: either its settings
+/// differ from this machine's, so that `adoptable` is empty, or its founder does not serve its CA.
+fn wait_for_voted_cluster(own: &LocalNode, adoptable: &[&Arc<Certificate>]) -> Judgement {
+    let Some(first) = adoptable.first() else {
+        return Judgement::wait(
+            Phase::Electing,
+            Rule::VotedParametersDiffer,
+            "a cluster that may already exist has other settings than this machine has now".to_owned(),
+            "give every machine the settings with which it approved that cluster. If that is impossible: muster founding annul",
+        );
+    };
+    let (detail, next) = explain_silent_founder(own, first);
+    let moves = adoptable.iter().map(|certificate| Move::FetchCa(certificate.founder_address)).collect();
+    Judgement { moves, ..Judgement::wait(Phase::Electing, Rule::VotedFounderSilent, detail, next) }
 }
 
 fn explain_silent_founder(own: &LocalNode, approved: &Certificate) -> (String, &'static str) {

@@ -119,9 +119,20 @@ fn run_election(seen: &Observed, settings: &Settings) -> Plan {
     let placeholder = Why::with_rule_name("", "", "");
     let mut plan = waits(judgement.phase, placeholder, WAITING_TICK);
     plan.why = explain_election(seen, settings, judgement.why);
+    apply_moves(seen, settings, &own, &inputs.permission, judgement.moves, plan)
+}
 
-    // The first move that changes the ledger ends the tick.
-    for step in judgement.moves {
+/// Adds the moves to the waiting `plan`. The first move that changes the ledger ends the tick, and later ones are
+/// dropped.
+fn apply_moves(
+    seen: &Observed,
+    settings: &Settings,
+    own: &LocalNode,
+    permission: &Permission,
+    moves: Vec<Move>,
+    mut plan: Plan,
+) -> Plan {
+    for step in moves {
         let mut next = Record::clone(&seen.record);
         match step {
             Move::FetchCa(address) => {
@@ -129,7 +140,7 @@ fn run_election(seen: &Observed, settings: &Settings) -> Plan {
                 plan.wake = FAST_TICK;
                 continue;
             }
-            Move::StartProvisional => return begin_provisional(seen, settings, &inputs.permission, plan),
+            Move::StartProvisional => return begin_provisional(seen, settings, permission, plan),
             Move::Store(certificate) => return store_certificate(seen, certificate),
             Move::RecordVoters(new_voters) => {
                 // `heard` is every voter seen so far. With a list of founders, it is valid only under the

@@ -104,17 +104,11 @@ pub fn check_remedy(
         return Err(Refusal::no("another server holds the Lease, or nobody does"));
     }
     let known_quorum = || require_known(quorum, "the members of etcd");
-    let require_k3s_down = |name: &str| match require_known(reach, "whether it answers")? {
-        Reach::Serves | Reach::Answers => {
-            Err(Refusal::no(format!("{name} answers again: nothing is removed")))
-        }
-        Reach::Refuses | Reach::Silent => Ok(()),
-    };
     match remedy {
         Remedy::Remove { name, address, .. } => {
             // Without an address, there is nothing to probe.
             if address.is_some() {
-                require_k3s_down(name)?;
+                require_k3s_down(name, reach)?;
             }
             known_quorum()?.allows(&MemberChange::RemoveDead(name))
         }
@@ -126,7 +120,7 @@ pub fn check_remedy(
             known_quorum()?.allows(&MemberChange::RemoveDead(name))
         }
         Remedy::RemoveMember { name, .. } => {
-            require_k3s_down(name)?;
+            require_k3s_down(name, reach)?;
             known_quorum()?.allows(&MemberChange::RemoveDead(name))
         }
         Remedy::Demote { name, .. } | Remedy::Leave { name, .. } | Remedy::Resign { name } => {
@@ -143,16 +137,7 @@ pub fn check_remedy(
             if node.uid != *uid || !node.is_kubelet_silent() {
                 return Err(Refusal::no(format!("the kubelet of node {name} still reports")));
             }
-            // There is no address to probe if the cloud has confirmed the termination, or another machine has it now.
-            let probe =
-                if address.is_some() { Some(require_known(reach, "whether it answers")?) } else { None };
-            // A machine that refuses connections is up, and its pods may run.
-            match probe {
-                None | Some(Reach::Silent) => Ok(()),
-                Some(Reach::Serves | Reach::Answers | Reach::Refuses) => Err(Refusal::no(format!(
-                    "{name} was reported as destroyed, but a machine answers at its address. If that is another one: kubectl delete node {name}"
-                ))),
-            }
+            require_machine_silent(name, *address, reach)
         }
         Remedy::Promote { .. }
         | Remedy::DrainSelf { .. }
@@ -161,6 +146,28 @@ pub fn check_remedy(
         | Remedy::MarkSilent { .. }
         | Remedy::Readmit { .. }
         | Remedy::Settle { .. } => Ok(()),
+    }
+}
+
+fn require_k3s_down(name: &str, reach: &Known<Reach>) -> Result<(), Refusal> {
+    match require_known(reach, "whether it answers")? {
+        Reach::Serves | Reach::Answers => {
+            Err(Refusal::no(format!("{name} answers again: nothing is removed")))
+        }
+        Reach::Refuses | Reach::Silent => Ok(()),
+    }
+}
+
+/// Stricter than `require_k3s_down`: nothing at all may answer at the machine's address.
+fn require_machine_silent(name: &str, address: Option<IpAddr>, reach: &Known<Reach>) -> Result<(), Refusal> {
+    // There is no address to probe if the cloud has confirmed the termination, or another machine has it now.
+    let probe = if address.is_some() { Some(require_known(reach, "whether it answers")?) } else { None };
+    // A machine that refuses connections is up, and its pods may run.
+    match probe {
+        None | Some(Reach::Silent) => Ok(()),
+        Some(Reach::Serves | Reach::Answers | Reach::Refuses) => Err(Refusal::no(format!(
+            "{name} was reported as destroyed, but a machine answers at its address. If that is another one: kubectl delete node {name}"
+        ))),
     }
 }
 

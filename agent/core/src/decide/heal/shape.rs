@@ -38,34 +38,15 @@ pub(super) fn handle_surplus(healer: &Healer<'_>) -> Advice {
     let detail = format!("{voters} servers vote and {} are wanted", healer.wanted_servers());
     let wrong_count_for = healer.seen.age(healer.seen.heal.since.wrong_server_count);
     let mut live_voters: Vec<&Claim> = healer.live().filter(|claim| claim.votes()).collect();
-    // A demotion waits until all servers are healthy, with one exception. If somebody deletes a Node that lacks k3s's
-    // etcd label, its etcd member keeps running. That server counts as unhealthy, but is the first to be demoted.
-    let nodeless = |name: &str| healer.seen.heal.nodes.yes().is_some() && healer.node(name).is_none();
-    let is_live_without_node =
-        |name: &str| nodeless(name) && live_voters.iter().any(|claim| claim.name == name);
-    let is_healthy_enough = healer
-        .judged
-        .iter()
-        .all(|server| server.verdict == Verdict::Healthy || is_live_without_node(&server.name));
+    let is_healthy_enough = is_healthy_enough_to_demote(healer, &live_voters);
     if wrong_count_for < SURPLUS_DELAY || !is_healthy_enough {
         let next =
             format!("one is demoted when all are healthy and this has lasted {} s", SURPLUS_DELAY.as_secs());
         return Advice::wait(Why::new(Rule::ServersSurplus, detail, next));
     }
 
-    let zones = healer.zones();
-    live_voters.sort_by_key(|claim| {
-        let (has_fit_hardware, servers_in_zone, hardware_class) =
-            zones.rank(&claim.zone, claim.fitness.class);
-        ServerRank {
-            has_node: !nodeless(&claim.name),
-            wants_to_be_server: claim.wants == WantedRole::Server,
-            has_fit_hardware,
-            servers_in_zone,
-            hardware_class,
-            id: Reverse(claim.owner.clone()),
-        }
-    });
+    sort_for_demotion(healer, &mut live_voters);
+    let nodeless = |name: &str| is_known_nodeless(healer, name);
     for claim in live_voters {
         // The UID is empty if there is no Node. Skip a server whose Node is being deleted, or could not be read.
         let uid = match healer.node(&claim.name) {
@@ -81,6 +62,39 @@ pub(super) fn handle_surplus(healer: &Healer<'_>) -> Advice {
         return Advice::act(why, Remedy::Demote { name: claim.name.clone(), uid });
     }
     Advice::wait(Why::new(Rule::ServersSurplus, detail, "none of them can be named yet"))
+}
+
+/// A demotion waits until all servers are healthy, with one exception. If somebody deletes a Node that lacks k3s's
+/// etcd label, its etcd member keeps running. That server counts as unhealthy, but is the first to be demoted.
+fn is_healthy_enough_to_demote(healer: &Healer<'_>, live_voters: &[&Claim]) -> bool {
+    let is_live_without_node =
+        |name: &str| is_known_nodeless(healer, name) && live_voters.iter().any(|claim| claim.name == name);
+    healer
+        .judged
+        .iter()
+        .all(|server| server.verdict == Verdict::Healthy || is_live_without_node(&server.name))
+}
+
+/// Puts the server that is least worth keeping first.
+fn sort_for_demotion(healer: &Healer<'_>, live_voters: &mut [&Claim]) {
+    let zones = healer.zones();
+    live_voters.sort_by_key(|claim| {
+        let (has_fit_hardware, servers_in_zone, hardware_class) =
+            zones.rank(&claim.zone, claim.fitness.class);
+        ServerRank {
+            has_node: !is_known_nodeless(healer, &claim.name),
+            wants_to_be_server: claim.wants == WantedRole::Server,
+            has_fit_hardware,
+            servers_in_zone,
+            hardware_class,
+            id: Reverse(claim.owner.clone()),
+        }
+    });
+}
+
+/// Whether the Nodes could be read, and none of them has this name.
+fn is_known_nodeless(healer: &Healer<'_>, name: &str) -> bool {
+    healer.seen.heal.nodes.yes().is_some() && healer.node(name).is_none()
 }
 
 /// Lets a feature give work to a healer that has none, such as the drain of a machine before its reboot.

@@ -162,26 +162,20 @@ fn judge_member(
 ) -> JudgedServer {
     let node = seen.node(&member.node);
     let identity = node.and_then(|node| node.identity.as_deref());
-    // Find the member's machine by the identity on its Node, or else by name and address in gossip.
-    let is_members_machine = |claim: &Claim| match identity {
-        Some(identity) => claim.owner.as_str() == identity,
-        None => claim.name == member.node && member.address.is_none_or(|address| address == claim.address),
-    };
     let is_self = member.node == own.name && identity.is_none_or(|identity| identity == own.id.as_str());
-    let member_peers = || peers.values().filter(|peer| is_members_machine(&peer.claim));
-    let live_member_peers: Vec<&Peer> = member_peers().filter(|peer| peer.live).collect();
-    let other_live_peers = || peers.values().filter(|peer| peer.live && !is_members_machine(&peer.claim));
+    let matches_member = |peer: &Peer| is_members_machine(&peer.claim, member, identity);
+    let live_peers = || peers.values().filter(|peer| peer.live);
+    let live_member_peers: Vec<&Peer> = live_peers().filter(|peer| matches_member(peer)).collect();
+    let other_live_peers = || live_peers().filter(|peer| !matches_member(peer));
     let is_live = is_self || !live_member_peers.is_empty();
-    let was_ever_heard = is_self || member_peers().next().is_some();
+    let was_ever_heard = is_self || peers.values().any(matches_member);
 
     // Only the identity on the Node can tell the member's machine from another one with its address or name.
     let is_identified = identity.is_some();
     let replaced = if is_live {
         find_report_of_lost_data(seen, node, &live_member_peers, is_self).map(str::to_owned)
     } else if is_identified {
-        other_live_peers()
-            .find(|peer| member.address == Some(peer.claim.address) && sends_from_claimed_address(seen, peer))
-            .map(|peer| format!("{} at {} is another machine", peer.claim.name, peer.claim.address))
+        find_report_of_taken_address(seen, member, other_live_peers())
     } else {
         None
     };
@@ -204,6 +198,25 @@ fn judge_member(
         verdict: if is_self { Verdict::Healthy } else { verdict(&evidence, has_impostor) },
         evidence,
     }
+}
+
+/// Recognizes the member's machine by the `identity` on its Node, or without one by its name and address.
+fn is_members_machine(claim: &Claim, member: &MemberSeen, identity: Option<&str>) -> bool {
+    match identity {
+        Some(identity) => claim.owner.as_str() == identity,
+        None => claim.name == member.node && member.address.is_none_or(|address| address == claim.address),
+    }
+}
+
+/// Says which other machine now sends from the member's address, if one does.
+fn find_report_of_taken_address<'a>(
+    seen: &HealSeen,
+    member: &MemberSeen,
+    mut other_live_peers: impl Iterator<Item = &'a Peer>,
+) -> Option<String> {
+    let successor = other_live_peers
+        .find(|peer| member.address == Some(peer.claim.address) && sends_from_claimed_address(seen, peer))?;
+    Some(format!("{} at {} is another machine", successor.claim.name, successor.claim.address))
 }
 
 /// How a member's own machine shows that the member's data is gone, if it does. `live_peers` are those that have the

@@ -43,7 +43,6 @@ struct CandidateRank {
 
 /// Chooses the role of a node that holds no data yet.
 pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificate: &Certificate) -> Choice {
-    let me = &seen.node.id;
     if settings.role == WantedRole::Agent {
         let why = Why::new(Rule::RoleAgent, "role = \"agent\" in the configuration", "joins as an agent");
         return Choice::Take(Role::Agent, why);
@@ -52,23 +51,27 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
         let detail = format!("no server may run here: {}", why.detail);
         return Choice::Take(Role::Agent, Why::new(Rule::HostUnfitForServer, detail, "joins as an agent"));
     }
+    choose_by_vacancy(seen, settings, certificate)
+}
+
+/// Chooses the role of a node that may run a server, by whether a place is free for it.
+fn choose_by_vacancy(seen: &Observed, settings: &Settings, certificate: &Certificate) -> Choice {
+    let me = &seen.node.id;
     let is_first_server = certificate.first_servers.contains(me) && certificate.founder != *me;
-    let take_reserved_place = || {
-        let detail = "named among the first servers on the certificate";
-        Choice::Take(Role::Server, Why::new(Rule::FirstServer, detail, "joins as a server"))
-    };
     // If this machine has ever moved k3s's data aside, its old etcd member may still exist, and k3s refuses a second
     // member of that name. Only then must a first server check the member list.
     let may_have_old_member = seen.record.discarded != 0;
     if is_first_server && !may_have_old_member {
         return take_reserved_place();
     }
+
     let wanted = count_wanted_servers(seen, settings);
     // If gossip already shows enough servers, no place is free, and no member list is needed.
     let servers = || seen.live().filter(|claim| is_to_be_a_server(claim, certificate));
     if !is_first_server && servers().count() >= wanted {
         return Choice::Take(Role::Agent, explain_no_vacancy(wanted, servers().count()));
     }
+
     let Known::Yes(members) = &seen.members else { return Choice::FetchMembers };
     if let Some(why) = explain_held_name(seen, members) {
         return Choice::Wait(why);
@@ -84,24 +87,42 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
     if is_first_server {
         return take_reserved_place();
     }
+    yield_to_silent_server(seen, settings, certificate, taken)
+        .unwrap_or_else(|| compete(seen, settings, certificate, taken))
+}
+
+fn take_reserved_place() -> Choice {
+    let detail = "named among the first servers on the certificate";
+    Choice::Take(Role::Server, Why::new(Rule::FirstServer, detail, "joins as a server"))
+}
+
+/// What this node does instead of competing, if the free place is kept for a silent server.
+fn yield_to_silent_server(
+    seen: &Observed,
+    settings: &Settings,
+    certificate: &Certificate,
+    taken: usize,
+) -> Option<Choice> {
     // With an external database, a silent server keeps its place, because it may only be rebooting.
     if let Some(why) = database::find_reserved_place(seen, settings, certificate, taken) {
-        return Choice::Take(Role::Agent, why);
+        return Some(Choice::Take(Role::Agent, why));
     }
+
     // A silent first server that has not joined yet keeps its place for a while. It may only be slow, and would then
     // join as one server too many.
     let is_silent_and_no_voter = |id: &NodeId| {
         seen.peers.peers.get(id).is_none_or(|peer| !peer.live && peer.claim.voter != Some(true))
     };
     let has_silent_first_server =
-        certificate.first_servers.iter().any(|id| id != me && is_silent_and_no_voter(id));
+        certificate.first_servers.iter().any(|id| *id != seen.node.id && is_silent_and_no_voter(id));
     if has_silent_first_server && seen.age(seen.watch.peers_stable_since) < RESERVATION_PERIOD {
+        let wanted = count_wanted_servers(seen, settings);
         let detail = format!("a first server is silent; {taken} of {wanted} servers");
         let next =
             format!("its place becomes free if nothing changes for {} s", RESERVATION_PERIOD.as_secs());
-        return Choice::Wait(Why::new(Rule::PlaceKept, detail, next));
+        return Some(Choice::Wait(Why::new(Rule::PlaceKept, detail, next)));
     }
-    compete(seen, settings, certificate, taken)
+    None
 }
 
 /// Vacancies go to the best-ranked newcomers. All machines see the same ranks, and etcd's own list decides if

@@ -244,15 +244,11 @@ pub fn check_quorum_lost(
     destroyed: &BTreeSet<String>,
     may_return: bool,
 ) -> Result<Lost, NotLost> {
-    if own.votes {
-        return Err(NotLost::OwnVotes);
-    }
-    if let Some(other) = others.iter().find(|other| other.is_live_server() && other.votes) {
-        return Err(NotLost::Serves(other.name.clone()));
-    }
+    check_nobody_votes(own, others)?;
     if own.never_votes_again {
         return Err(NotLost::Removed);
     }
+
     let moved = find_readdressed_voters(own, voters, others);
     // A list of fewer than two voters cannot explain a lost quorum, so it is taken as incomplete. The exception is a
     // sole voter whose address has changed: it has everything that was ever acknowledged.
@@ -263,6 +259,7 @@ pub fn check_quorum_lost(
     if !voters.contains_key(&own.name) {
         return Err(NotLost::NotAVoter(voters.keys().cloned().collect()));
     }
+
     // A machine that discarded its data is not the voter, despite its name.
     let lives = |name: &String| {
         *name == own.name || others.iter().any(|other| other.name == *name && other.is_live_server())
@@ -274,26 +271,68 @@ pub fn check_quorum_lost(
     if startable.len() >= majority(voters.len()) {
         return Err(NotLost::Startable { live: startable, voters: voters.len() });
     }
+
+    check_no_newer_log(own, voters, others)?;
+    if !may_return {
+        check_silent_voters_are_gone(&silent, voters, others, destroyed)?;
+    }
+    check_no_damaged_majority_ahead(own, voters, others, destroyed)?;
+
+    let living = readdressed.into_iter().chain(startable).filter(|name| *name != own.name).collect();
+    Ok(Lost { silent, living })
+}
+
+/// A server that still votes shows that the quorum is not lost.
+fn check_nobody_votes(own: &Witness, others: &[Witness]) -> Result<(), NotLost> {
+    if own.votes {
+        return Err(NotLost::OwnVotes);
+    }
+    if let Some(other) = others.iter().find(|other| other.is_live_server() && other.votes) {
+        return Err(NotLost::Serves(other.name.clone()));
+    }
+    Ok(())
+}
+
+/// This server may not be the survivor if another voter has a newer log.
+fn check_no_newer_log(
+    own: &Witness,
+    voters: &BTreeMap<String, IpAddr>,
+    others: &[Witness],
+) -> Result<(), NotLost> {
     if let (Some(own_log), Some(newest)) = (own.log_end, find_newest_voter(own, voters, others))
         && let Some(theirs) = newest.log_end.filter(|theirs| *theirs > own_log)
     {
         return Err(NotLost::Newer { name: newest.name.clone(), theirs, own: own_log });
     }
+    Ok(())
+}
 
+/// Each silent voter must be declared destroyed, or its machine must report that it never votes again.
+fn check_silent_voters_are_gone(
+    silent: &[String],
+    voters: &BTreeMap<String, IpAddr>,
+    others: &[Witness],
+    destroyed: &BTreeSet<String>,
+) -> Result<(), NotLost> {
     let may_come_back =
         |name: &&String| !destroyed.contains(*name) && !never_votes_again(name, voters, others);
     let unconfirmed: Vec<String> = silent.iter().filter(may_come_back).cloned().collect();
-    if !may_return && !unconfirmed.is_empty() {
-        return Err(NotLost::Unconfirmed(unconfirmed));
-    }
-    // An acknowledged entry is in the logs of a majority. The silent voters are given up by now, so this server
-    // can lack such an entry unnoticed only if a majority has damaged logs that may be ahead of its own.
+    if unconfirmed.is_empty() { Ok(()) } else { Err(NotLost::Unconfirmed(unconfirmed)) }
+}
+
+/// An acknowledged entry is in the logs of a majority. Once the silent voters are given up, this server can lack such
+/// an entry unnoticed only if a majority has damaged logs that may be ahead of its own.
+fn check_no_damaged_majority_ahead(
+    own: &Witness,
+    voters: &BTreeMap<String, IpAddr>,
+    others: &[Witness],
+    destroyed: &BTreeSet<String>,
+) -> Result<(), NotLost> {
     let ahead = list_damaged_voters_ahead(own, voters, others);
     if ahead.len() >= majority(voters.len()) && !ahead.iter().all(|name| destroyed.contains(name)) {
         return Err(NotLost::Behind(ahead));
     }
-    let living = readdressed.into_iter().chain(startable).filter(|name| *name != own.name).collect();
-    Ok(Lost { silent, living })
+    Ok(())
 }
 
 /// Whether the live machine with this voter's name and address reports that it was removed, or is an agent now.
