@@ -34,45 +34,53 @@ fn unrecorded(path: PathBuf) -> MissingMount {
     MissingMount { path, recorded_in: None, unread: None }
 }
 
+fn from_record(paths: &Paths, path: PathBuf) -> MissingMount {
+    MissingMount { path, recorded_in: Some(RECORD.path(&paths.state_dir)), unread: None }
+}
+
 fn search_missing_mount(paths: &Paths) -> Result<Option<MissingMount>, Unread> {
-    let recorded = RECORD.read(&paths.state_dir).into_result().map(Option::unwrap_or_default);
-    let from_record =
-        |path| MissingMount { recorded_in: Some(RECORD.path(&paths.state_dir)), ..unrecorded(path) };
+    // A dangling link is reported even if the record cannot be read.
     let find_dangling_link = |part: &str| discard::find_dangling_link(&paths.data_dir.join(part));
     if let Some(link) = IDENTITY_DIRECTORIES.into_iter().find_map(find_dangling_link) {
-        let is_recorded = recorded.is_ok_and(|points| !points.is_empty());
-        return Ok(Some(if is_recorded { from_record(link) } else { unrecorded(link) }));
+        let has_recorded_mounts = list_recorded(paths).is_ok_and(|points| !points.is_empty());
+        return Ok(Some(if has_recorded_mounts { from_record(paths, link) } else { unrecorded(link) }));
     }
 
-    let directories = resolve_identity_directories(paths);
-    let first_missing = |mut points: BTreeSet<PathBuf>| -> Result<Option<PathBuf>, Unread> {
-        points.retain(|point| holds_any(point, &directories));
-        if points.is_empty() {
-            return Ok(None);
-        }
-        let mounted = list_mounted(paths)?;
-        Ok(points.into_iter().find(|point| !mounted.contains(point)))
-    };
-    let recorded = recorded?;
-    if let Some(point) = first_missing(recorded)? {
-        return Ok(Some(from_record(point)));
+    if let Some(point) = find_unmounted(paths, list_recorded(paths)?)? {
+        return Ok(Some(from_record(paths, point)));
     }
-    let configured = list_configured(paths)?;
-    Ok(first_missing(configured)?.map(unrecorded))
+    Ok(find_unmounted(paths, list_configured(paths)?)?.map(unrecorded))
+}
+
+/// The first of these mount points that holds k3s's data and is not mounted.
+fn find_unmounted(paths: &Paths, mut points: BTreeSet<PathBuf>) -> Result<Option<PathBuf>, Unread> {
+    let directories = resolve_identity_directories(paths);
+    points.retain(|point| holds_any(point, &directories));
+    if points.is_empty() {
+        return Ok(None);
+    }
+    let mounted = list_mounted(paths)?;
+    Ok(points.into_iter().find(|point| !mounted.contains(point)))
 }
 
 /// Records the file systems that hold the data now. Call it only while k3s runs on that data.
 pub fn record(paths: &Paths) {
-    let mounted = list_mounted(paths);
-    let Ok(recorded) = RECORD.read(&paths.state_dir).into_result() else { return };
-    let Ok(mut data_mounts) = mounted else { return };
+    let Ok(mut data_mounts) = list_mounted(paths) else { return };
+    let Ok(recorded) = list_recorded(paths) else { return };
     let directories = resolve_identity_directories(paths);
     data_mounts.retain(|point| holds_any(point, &directories));
-    // A recorded file system that is missing now must stay in the record.
-    let lacks_recorded_mount = || find_missing_mount(paths).is_some_and(|mount| mount.recorded_in.is_some());
-    if data_mounts != recorded.unwrap_or_default() && !lacks_recorded_mount() {
-        RECORD.try_write(&paths.state_dir, &data_mounts);
+    if data_mounts == recorded {
+        return;
     }
+    // A recorded file system that is missing now must stay in the record.
+    if find_missing_mount(paths).is_some_and(|mount| mount.recorded_in.is_some()) {
+        return;
+    }
+    RECORD.try_write(&paths.state_dir, &data_mounts);
+}
+
+fn list_recorded(paths: &Paths) -> Result<BTreeSet<PathBuf>, Unread> {
+    Ok(RECORD.read(&paths.state_dir).into_result()?.unwrap_or_default())
 }
 
 /// Whether the mount `point`, other than `/`, contains one of the `directories`.
@@ -86,8 +94,12 @@ fn resolve_identity_directories(paths: &Paths) -> Vec<PathBuf> {
 
 /// Resolves the links in the part of a path that exists.
 fn without_links(path: &Path) -> PathBuf {
-    let resolved = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
-    path.ancestors().find_map(resolved).unwrap_or_else(|| path.to_owned())
+    let resolve_through = |ancestor: &Path| {
+        let resolved = ancestor.canonicalize().ok()?;
+        let remainder = path.strip_prefix(ancestor).ok()?;
+        Some(resolved.join(remainder))
+    };
+    path.ancestors().find_map(resolve_through).unwrap_or_else(|| path.to_owned())
 }
 
 /// The mount points that k3s sees. They are read from PID 1, because Muster's own sandbox has more.
@@ -100,31 +112,38 @@ fn list_mounted(paths: &Paths) -> Result<BTreeSet<PathBuf>, Unread> {
 
 /// The mount points of fstab, unless they are `noauto`, and of the operator's mount units.
 fn list_configured(paths: &Paths) -> Result<BTreeSet<PathBuf>, Unread> {
-    let text = |path: PathBuf| {
-        fs::known_bytes(&path)
-            .into_result()
-            .map(|bytes| String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned())
-    };
-    let in_fstab = |line: &str| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let point = fields.get(1)?;
-        let is_noauto =
-            fields.get(3).is_some_and(|options| options.split(',').any(|option| option == "noauto"));
-        if is_noauto || fields[0].starts_with('#') {
-            return None;
-        }
-        Some(PathBuf::from(OsString::from_vec(unescaped(point.as_bytes()))))
-    };
-    let mut points: Vec<PathBuf> = text(paths.root.join("etc/fstab"))?.lines().filter_map(in_fstab).collect();
+    let fstab = read_or_empty(&paths.root.join("etc/fstab"))?;
+    let mut points: Vec<PathBuf> = fstab.lines().filter_map(parse_fstab_mount_point).collect();
+
     let units = paths.root.join("etc/systemd/system");
     let names = fs::known_names(&units).into_result()?.unwrap_or_default();
     for name in names.iter().filter(|name| name.ends_with(".mount")) {
-        let unit = text(units.join(name))?;
-        let settings = unit.lines().filter_map(|line| line.split_once('='));
-        let mount_points = settings.filter(|(key, _)| key.trim() == "Where");
-        points.extend(mount_points.map(|(_, point)| PathBuf::from(point.trim())));
+        let unit = read_or_empty(&units.join(name))?;
+        points.extend(unit.lines().filter_map(parse_unit_mount_point));
     }
     Ok(points.iter().filter(|point| point.is_absolute()).map(|point| without_links(point)).collect())
+}
+
+fn read_or_empty(path: &Path) -> Result<String, Unread> {
+    let bytes = fs::known_bytes(path).into_result()?.unwrap_or_default();
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+fn parse_fstab_mount_point(line: &str) -> Option<PathBuf> {
+    let mut fields = line.split_whitespace();
+    let device = fields.next()?;
+    let point = fields.next()?;
+    let _file_system = fields.next();
+    let options = fields.next().unwrap_or_default();
+    if device.starts_with('#') || options.split(',').any(|option| option == "noauto") {
+        return None;
+    }
+    Some(PathBuf::from(OsString::from_vec(unescaped(point.as_bytes()))))
+}
+
+fn parse_unit_mount_point(line: &str) -> Option<PathBuf> {
+    let (key, value) = line.split_once('=')?;
+    (key.trim() == "Where").then(|| PathBuf::from(value.trim()))
 }
 
 #[cfg(test)]

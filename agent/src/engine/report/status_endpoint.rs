@@ -49,32 +49,35 @@ impl StatusEndpoint {
             GroupToken::Cluster(token) => (StatusKey::of_members(token), String::new()),
             worker => (StatusKey::of_workers(&worker.worker_keys(&self.cluster)), self.cluster.clone()),
         };
-        // The header's value, the "question", proves that the client has the key. The encrypted answer is tied to it.
-        let question =
+        // The client sends a signed challenge, which proves that it has the key. The encrypted status is tied to it.
+        let challenge =
             request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix(SCHEME));
-        let Some(question) = question.filter(|question| key.verifies(question)) else {
+        let Some(challenge) = challenge.filter(|challenge| key.verifies(challenge)) else {
             return Some(response(StatusCode::UNAUTHORIZED, refusal_body));
         };
 
-        Some(match self.seal_status(&key, question) {
+        Some(match self.seal_status(&key, challenge) {
             Some(sealed) => response(StatusCode::OK, sealed),
             None => response(StatusCode::SERVICE_UNAVAILABLE, "there is no status yet\n"),
         })
     }
 
-    fn seal_status(&self, key: &StatusKey, question: &str) -> Option<Vec<u8>> {
+    fn seal_status(&self, key: &StatusKey, challenge: &str) -> Option<Vec<u8>> {
         let status = fs::text::read(&self.path, MAX_STATUS_BYTES).ok()??;
         let packed = pack(clock::wall_seconds(), status.as_bytes());
         let nonce = clock::random().ok()?;
-        Some(key.seal(question, packed, nonce))
+        Some(key.seal(challenge, packed, nonce))
     }
 
-    fn serve_without_loop(self: Arc<Self>, listen: SocketAddr) -> HttpServer {
-        let ready = Ready::default();
+    /// Starts a server for the status and for a load balancer's health checks of the ingress. The node's address is
+    /// not known yet, so those checks try the ingress on the loopback address.
+    fn start_standalone_server(self: Arc<Self>, listen: SocketAddr) -> HttpServer {
+        let health_checks = Ready::default();
         let loopback = if listen.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
         let handler: Handler = Arc::new(move |request| {
-            let answer =
-                ready.answer_for_web(request, loopback).or_else(|| self.answer(request).map(respond_now));
+            let answer = health_checks
+                .answer_for_web(request, loopback)
+                .or_else(|| self.answer(request).map(respond_now));
             answer.unwrap_or_else(|| respond_now(response(StatusCode::NOT_FOUND, "there is only a status\n")))
         });
         HttpServer::start(listen, handler, CONNECTION_TIMEOUT)
@@ -87,12 +90,12 @@ pub(crate) fn serve_while_parked(settings: &Settings) -> Option<HttpServer> {
     let is_ipv6 = settings.k3s.cluster_cidr.split(',').next().is_some_and(|pods| pods.contains(':'));
     let any: IpAddr = if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
 
-    // Never occupy a port that k3s needs.
+    // The status uses the TCP port with the number of the gossip port. Never occupy one that k3s needs.
     let port = settings.gossip_port;
     if K3S_TCP_PORTS.contains(&port) {
         return None;
     }
-    Some(StatusEndpoint::new(settings).serve_without_loop(SocketAddr::new(any, port)))
+    Some(StatusEndpoint::new(settings).start_standalone_server(SocketAddr::new(any, port)))
 }
 
 #[cfg(test)]
@@ -127,7 +130,7 @@ mod tests {
 
             let endpoint =
                 Arc::new(StatusEndpoint { path, cluster: "shop".to_owned(), token: Mutex::new(token) });
-            let server = Arc::clone(&endpoint).serve_without_loop((Ipv4Addr::LOCALHOST, 0).into());
+            let server = Arc::clone(&endpoint).start_standalone_server((Ipv4Addr::LOCALHOST, 0).into());
             Self { endpoint, server, _run_dir: run_dir }
         }
 
