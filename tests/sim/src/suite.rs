@@ -39,7 +39,12 @@ impl Suite {
                 ..UPGRADING
             },
             Kind::Upgrading => UPGRADING,
-            Kind::Overlapping => Self { name: "pairs", command: "cargo sim --overlapping", ..UPGRADING },
+            Kind::Overlapping => Self {
+                name: "pairs",
+                command: "cargo sim --overlapping",
+                failed_once: &[744_008_289_134, 744_008_289_193],
+                ..UPGRADING
+            },
             Kind::Adopting => {
                 Self { name: "adoptions", command: "cargo sim --adopting", failed_once: &[], ..FOUNDING }
             }

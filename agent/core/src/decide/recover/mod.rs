@@ -240,14 +240,33 @@ fn recover_on_request(seen: &Observed, certificate: &Certificate) -> Option<Rule
     if let Err(refusal) = admit_now(seen, Operation::Recover) {
         return refused(refusal.to_string());
     }
-    if let Some(backup) = &request.restores {
-        let recovery =
-            Recovery { restores: Some(backup.clone()), ..new_decision(seen, certificate, &request.reason) };
-        let detail =
-            format!("recovery {}: the cluster goes back to backup {backup}, on this server", recovery.number);
-        return RuleResult::plan(begin_recovery(Record::clone(&seen.record), recovery, detail));
+    match &request.restores {
+        Some(backup) => recover_from_backup(seen, certificate, request, backup),
+        None => recover_from_own_data(seen, certificate, request),
     }
-    recover_from_own_data(seen, certificate, request)
+}
+
+/// Begins the requested restore, unless the cluster has removed this server. k3s does not start next to etcd's
+/// tombstone, so the other servers would give up their data for a server that never serves.
+fn recover_from_backup(
+    seen: &Observed,
+    certificate: &Certificate,
+    request: &RecoverRequest,
+    backup: &str,
+) -> Option<RuleResult> {
+    match &seen.heal.own.tombstone {
+        Known::Absent => {}
+        Known::Yes(()) => {
+            return refused("the cluster has removed this server: restore on another one".to_owned());
+        }
+        Known::Unknown(unread) => return refused(format!("this server may have been removed: {unread}")),
+    }
+
+    let recovery =
+        Recovery { restores: Some(backup.to_owned()), ..new_decision(seen, certificate, &request.reason) };
+    let detail =
+        format!("recovery {}: the cluster goes back to backup {backup}, on this server", recovery.number);
+    RuleResult::plan(begin_recovery(Record::clone(&seen.record), recovery, detail))
 }
 
 /// Begins the requested recovery if the quorum is lost, and gives up the other voters.

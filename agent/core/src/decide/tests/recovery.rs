@@ -373,6 +373,22 @@ fn a_restore_does_not_stop_k3s_while_another_server_would_ignore_it() {
 }
 
 #[test]
+fn a_restore_begins_only_on_a_server_that_the_cluster_has_not_removed() {
+    let ours = settings(&[]);
+    for (tombstone, begins) in [(Known::Absent, true), (Known::Yes(()), false), (Known::default(), false)] {
+        let mut seen = stranded(&ours);
+        heal_of(&mut seen).own.tombstone = tombstone;
+        heal_of(&mut seen).requests.recover =
+            Some(RecoverRequest { restores: Some("latest".into()), ..request() });
+
+        let plan = decide(&seen, &ours);
+        let has_begun = plan.commit.as_ref().is_some_and(|next| next.recovery.is_some());
+        assert_eq!(has_begun, begins, "{:?}", plan.why);
+        assert_eq!(plan.why.iter().any(|why| why.rule == "recovery-refused"), !begins, "{:?}", plan.why);
+    }
+}
+
+#[test]
 fn an_operator_keeps_the_cluster_that_serves_against_a_recovery_elsewhere() {
     let ours = settings(&[]);
     let mut seen = stranded(&ours);
