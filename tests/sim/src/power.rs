@@ -142,6 +142,7 @@ impl World {
         machine.routine = Default::default();
         machine.restoring = Default::default();
         machine.healer.leave = None;
+        machine.maintenance.pause = None;
         self.releases.iter_mut().for_each(|releases| releases.delete_request(number));
         self.say(number, || "is reimaged".to_owned());
     }
