@@ -1,6 +1,6 @@
 //! Deliberate failover. [`DrillClient`] measures the effect on a client of the cluster, and [`DrillRecord`]
-//! stores the result. [`Hold`](muster_core::decide::heal::Hold) describes the part that is switched off on a
-//! machine.
+//! stores the result. [`DrillRequest`](muster_core::decide::heal::DrillRequest) describes the part that is
+//! switched off on a machine.
 //!
 //! The command writes a request and the agent carries it out, so a drill ends on time even if the command
 //! dies.

@@ -99,7 +99,7 @@ pub struct PeerView {
     pub is_token_retired: bool,
     /// The address of a member that reports the token as retired. Set only if no such member knows a live server.
     pub orphaned_reporter: Option<std::net::IpAddr>,
-    /// The identities that `muster remove` has revoked, as far as this machine knows. See [`Self::revoke`].
+    /// The identities that `muster remove` has revoked, as far as this machine knows. See [`Self::mark_removed`].
     pub removed: BTreeSet<NodeId>,
     /// Whether this machine has not read its own record of removals, so that `removed` may lack some.
     pub are_removals_unknown: bool,
