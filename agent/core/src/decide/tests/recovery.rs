@@ -326,6 +326,7 @@ fn an_operator_goes_back_to_a_backup_although_the_cluster_has_a_quorum() {
         let mut seen = stranded(&ours);
         seen.k3s.voter = Known::Yes(true);
         seen.k3s.api = Known::Yes(true);
+        heal_of(&mut seen).own.tombstone = Known::Absent;
         heal_of(&mut seen).requests.recover =
             Some(RecoverRequest { restores: restores.clone(), destroyed: BTreeSet::new(), ..request() });
         let plan = decide(&seen, &ours);

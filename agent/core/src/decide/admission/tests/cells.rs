@@ -61,6 +61,7 @@ fn prepare(operation: Operation) -> Observed {
             heal.restart.health.unhealthy = Some(Unhealthy { cause: "no DNS".into(), is_persistent: true });
         }
         Operation::Recover => {
+            heal.own.tombstone = Known::Absent;
             heal.requests.recover = Some(RecoverRequest {
                 after: 0,
                 survivor: "node1".to_owned(),
