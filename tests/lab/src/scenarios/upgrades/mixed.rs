@@ -182,18 +182,16 @@ fn upgrade(ctx: &mut Context) -> Result<()> {
 
 /// The worker differs from the server, as a second group did before there were pools.
 fn keep_settings(ctx: &mut Context) -> Result<()> {
+    const OF_K3S: &str =
+        "secrets-encryption: true\ntls-san: [k3s.example.org]\nkubelet-arg: [max-pods=150, event-qps=40]\n";
     let [old, new] = versions(ctx, PREVIOUS)?;
-    // In the released program, a list of one's own replaces the arguments that the lab's kubelets need.
-    let needed = ctx.conf().kubelet_args;
-    let shared = json!([needed.clone(), vec!["max-pods=150".to_owned(), "v=1".to_owned()]].concat());
-    let of_k3s = format!("secrets-encryption: true\ntls-san: [k3s.example.org]\nkubelet-arg: {shared}\n");
-    let kubelet = json!([needed, vec!["max-pods=50".to_owned()]].concat());
+    let kubelet = json!([ctx.conf().kubelet_args, vec!["max-pods=50".to_owned()]].concat());
     let of_worker = format!(
         "role = 'agent'\nhealing.drain-s = 9\n[k3s.agent-config]\nkubelet-arg = {kubelet}\nnode-label = ['disk=ssd']\n\
          node-taint = ['gpu=true:NoSchedule']\n"
     );
     let install = |host: &Host| {
-        host.write("/etc/rancher/k3s/config.yaml", &of_k3s)?;
+        host.write("/etc/rancher/k3s/config.yaml", OF_K3S)?;
         let own = if host.index == 1 { "labels.on-agents = ['tier=work']\n" } else { &of_worker };
         host.write("/etc/muster/conf.d/60-own.toml", own)?;
         old.put(host)
@@ -228,7 +226,9 @@ fn keep_settings(ctx: &mut Context) -> Result<()> {
         Ok(())
     })?;
     worker.shell("muster config get healing.drain-s | grep -x 9")?;
-    worker.shell("muster config get k3s.agent-config.kubelet-arg | grep 'v=1.*max-pods=50'").map(drop)
+    worker
+        .shell("muster config get k3s.agent-config.kubelet-arg | grep 'event-qps=40.*max-pods=50'")
+        .map(drop)
 }
 
 /// Follows `docs/upgrades.md` in both directions.
