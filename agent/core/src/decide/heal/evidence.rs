@@ -68,6 +68,13 @@ pub struct JudgedServer {
     pub evidence: Evidence,
 }
 
+impl JudgedServer {
+    /// Whether the probe and the Node show it as failing, while its own Muster reports that it serves.
+    pub fn disputes_failure(&self) -> bool {
+        self.verdict == Verdict::Failing && self.evidence.report == Some(OwnReport::Serves)
+    }
+}
+
 /// The witnesses' evidence on one server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Evidence {

@@ -56,7 +56,11 @@ impl Healer<'_> {
     /// How long a server has had its verdict. `Failing` (it runs, but does not serve) has a separate timer.
     pub(in crate::decide) fn verdict_age(&self, judged: &JudgedServer) -> Duration {
         if judged.verdict == Verdict::Failing {
-            return self.seen.age(self.seen.heal.since.failing.get(&judged.name).copied());
+            // A server that returns says so before its Node does, so that report restarts the grace period.
+            let since = &self.seen.heal.since;
+            let began = since.failing.get(&judged.name).copied();
+            let disputed = since.disputed.get(&judged.name).copied();
+            return self.seen.age(began.map(|began| disputed.map_or(began, |disputed| disputed.max(began))));
         }
         match self.seen.heal.since.verdicts.get(&judged.name) {
             Some((verdict, since)) if *verdict == judged.verdict => self.seen.age(*since),

@@ -12,6 +12,8 @@ pub struct Since {
     pub verdicts: BTreeMap<String, (Verdict, Instant)>,
     /// Servers that run and do not serve, by name.
     pub failing: BTreeMap<String, Instant>,
+    /// Failing servers whose own Muster reports that they serve, by name.
+    pub disputed: BTreeMap<String, Instant>,
     /// Machines that are joining as servers, by name.
     pub joining: BTreeMap<String, Instant>,
     /// Peers that are unreachable in gossip.

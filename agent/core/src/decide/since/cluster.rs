@@ -137,6 +137,8 @@ impl Since {
         let own = OwnServer { id: &seen.node.id, name: &seen.node.name };
         let judged = judge(own, members, peers, heal);
         self.update_verdicts(now, judged.iter().map(|server| (server.name.as_str(), server.verdict)));
+        let disputed = judged.iter().filter(|server| server.disputes_failure());
+        track_each(&mut self.disputed, now, disputed.map(|server| server.name.clone()));
         heal.server_verdicts = Some(judged);
     }
 

@@ -912,6 +912,17 @@ fn a_server_that_does_not_serve_is_replaced_whatever_its_muster_does() {
 }
 
 #[test]
+fn a_failing_server_that_reports_its_return_gets_the_grace_period_again() {
+    let mut world = half_alive(1);
+    world.node(3).ready = Known::Yes(NodeReady::Unheard("NodeStatusUnknown".into()));
+    world.seen.since.disputed.insert(name(3), Instant::from_secs(1_000));
+
+    assert_eq!(world.at(1_000).remedy, None);
+    assert_eq!(world.at(1_299).remedy, None);
+    assert!(world.at(1_300).remedy.is_some(), "its Node has had enough time to become Ready");
+}
+
+#[test]
 fn a_server_with_an_excuse_or_without_a_report_is_left_alone() {
     let read_only = Some(crate::gossip::NoVote::ReadOnly);
     let cases = [
