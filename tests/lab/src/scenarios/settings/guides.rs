@@ -23,6 +23,9 @@ fn follow_guides(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().default_waits().up()?;
     let server = &lab.hosts[0];
 
+    // The guide needs a well-formed public key, with which nobody has to log in.
+    server
+        .shell("mkdir -p ~/.ssh && echo ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAAWs= > ~/.ssh/id_ed25519.pub")?;
     follow(ctx, server, "docs/cni.md")?;
     server.shell("grep -q 'manifests/cilium.yaml' /root/docs/cni.md/user-data.yaml")?;
 
