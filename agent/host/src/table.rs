@@ -124,7 +124,7 @@ pub fn render_reports(reports: &[StepReport]) -> String {
 /// The table of `docs/host-rows.md`, made from [`ROWS`].
 pub fn document_table() -> String {
     let mut text = String::from(
-        "| row | level | whose need | for | why | probed | changed by | undone by | while missing, no |\n|---|---|---|---|---|---|---|---|---|\n",
+        "| check | level | required by | applies to | why | what Muster reads | how Muster fixes it | how that is undone | a failure prevents |\n|---|---|---|---|---|---|---|---|---|\n",
     );
     for row in ROWS {
         let need = match row.need {

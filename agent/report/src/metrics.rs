@@ -52,8 +52,8 @@ pub fn text(status: &Status) -> String {
     page.gauge("muster_certificate", help, u8::from(status.certificate.is_some()));
     let live = status.peers.iter().filter(|peer| peer.live).count();
     let peers = [("live", live), ("silent", status.peers.len() - live)];
-    page.gauges("muster_peers", "Other nodes ever heard since Muster started.", "state", peers);
-    let help = "Whether the own etcd member votes; absent when unknown or no server.";
+    page.gauges("muster_peers", "Other nodes seen since Muster started.", "state", peers);
+    let help = "Whether this node is a working voting member of etcd; absent if unknown or not a server.";
     page.gauge_if_known("muster_voter", help, k3s.voter.map(u8::from));
     let help = "Whether the own API is ready; absent when unknown or no server.";
     page.gauge_if_known("muster_api_ready", help, k3s.api.map(u8::from));
@@ -99,7 +99,7 @@ fn write_vitals(page: &mut MetricsText, vitals: &StatusVitals) {
         }
     }
     if !vitals.certificates.is_empty() {
-        let help = "When a certificate of k3s ends, seconds since 1970.";
+        let help = "When a certificate of k3s expires, seconds since 1970.";
         page.gauges("muster_certificate_expires_timestamp_seconds", help, "file", &vitals.certificates);
     }
 }

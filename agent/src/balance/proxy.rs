@@ -152,7 +152,7 @@ async fn forward_connection(client: &TcpStream, pool: &Arc<Pool>) {
     let Some((server, slot)) = dial(pool).await else { return };
     for stream in [client, &server] {
         if let Err(error) = set_socket_options(stream) {
-            tracing::debug!(%error, "a connection is carried without a look whether its ends live");
+            tracing::debug!(%error, "cannot set socket options, so this connection is forwarded without keepalive");
         }
     }
     let activity = Activity::default();

@@ -35,7 +35,7 @@ pub(super) enum AddressCommand {
     },
     /// Check whether this load balancer may hold the floating address. Use it as Keepalived's track script.
     ///
-    /// The exit code is 0 if port 6443 of this machine leads to the API and no other machine holds the
+    /// The exit code is 0 if the API answers on port 6443 of this machine and no other machine holds the
     /// address, and 1 otherwise.
     #[command(after_help = "Example:\n  muster address check")]
     Check,

@@ -81,7 +81,7 @@ pub(super) enum BackupCommand {
     },
     /// Test a backup by restoring it in a sandbox on this machine. Muster does this every week.
     #[command(
-        after_help = "Example:\n  muster backup drill latest\n\nExit codes: 0 it can be restored, 1 it cannot."
+        after_help = "Example:\n  muster backup drill latest\n\nExit codes: 0 it can be restored, 1 it cannot, or it could not be tested on this machine."
     )]
     Drill {
         /// The backup's name, or latest.

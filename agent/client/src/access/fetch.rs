@@ -62,8 +62,9 @@ pub async fn fetch_authority(server: &str, key: &AccessKey) -> Result<Authority,
     let get_decrypted = async |file: AccessFile, trust: &Trust| {
         // A file's name is derived from the token, so with another cluster's token the file is not found.
         let sealed = get(key.file_name(file).expose(), trust).await?.ok_or(FetchError::OtherToken)?;
-        key.open(file, &sealed)
-            .ok_or_else(|| FetchError::Unverified("the token does not open its answer".to_owned()))
+        key.open(file, &sealed).ok_or_else(|| {
+            FetchError::Unverified("its answer cannot be decrypted with this token".to_owned())
+        })
     };
 
     // The first two requests, for the index page and the server CA, cannot verify TLS yet. The server CA is trusted

@@ -176,7 +176,7 @@ keys! {
     Interface "interface" Machine Workers Text None,
         "Network interface that provides the node's address, such as `eth1`.";
     GossipPort "gossip-port" ForLife Workers Whole whole(7846),
-        "UDP port on which the machines talk to each other. The same on every machine, unless `seeds` names ports.";
+        "Port for gossip between the machines (UDP), and for copying backups and settings (TCP). The same on every machine, unless `seeds` names ports.";
     MetricsListen "metrics-listen" ["off"] Cluster Workers Text text("127.0.0.1:7847"),
         "Address and port of the [metrics](monitoring.md#metrics) over plain HTTP, or `off`.";
     MetricsAccess "metrics-access" ["loopback", "network"] Cluster Workers Text text("loopback"),
@@ -208,7 +208,7 @@ keys! {
     K3sClusterDomain "k3s.cluster-domain" ForLife Workers Text text("cluster.local"),
         "DNS domain of the cluster. Same on all machines.";
     K3sFlannelBackend "k3s.flannel-backend" ["vxlan", "host-gw", "wireguard-native", "tailscale", "none"] Cluster Workers Text text("vxlan"),
-        "How pods reach each other: `vxlan`, `host-gw`, `wireguard-native`, `tailscale` or `none`. Same on all machines.";
+        "The flannel backend for traffic between pods: `vxlan`, `host-gw`, `wireguard-native`, `tailscale` or `none`. Same on all machines.";
     K3sDisable "k3s.disable" ["coredns", "servicelb", "traefik", "local-storage", "metrics-server", "runtimes"] Cluster Workers List list(&[]),
         "Packaged components of k3s to disable, such as `traefik`. Same on all machines.";
     K3sTlsSan "k3s.tls-san" Cluster Workers List list(&[]),
@@ -218,7 +218,7 @@ keys! {
     K3sAgentTokenFile "k3s.agent-token-file" ForLife Workers Text None,
         "File with the agent token of an existing k3s cluster.";
     DatastoreKind "k3s.datastore.kind" ["postgres", "postgresql", "mysql", "mariadb", "etcd"] ForLife Servers Text None,
-        "The kind of [external database](databases.md) that keeps the cluster instead of k3s's own etcd: `postgres`, or `mysql` (MariaDB, too). The keys of this section are the same on all machines.",
+        "The kind of [external database](databases.md) to use as the datastore instead of embedded etcd: `postgres`, or `mysql` (MariaDB, too). The keys of this section are the same on all machines.",
         "k3s's etcd";
     DatastoreHost "k3s.datastore.host" ForLife Servers Text None,
         "Name or address of the database server.";
@@ -247,7 +247,7 @@ keys! {
     K3sAgentConfig "k3s.agent-config" Cluster Workers Table table(),
         "Additional k3s flags for agents.";
     K3sAllowChange "k3s.allow-change" Cluster Workers List list(&[]),
-        "Flags of k3s that Muster may change although that [needs more than a restart](configuration.md#changing-a-flag-of-k3s), such as `flannel-backend`. Also flags of a newer k3s that Muster does not know.";
+        "k3s flags that you allow Muster to change, even though the change [needs more than a restart](configuration.md#changing-a-flag-of-k3s), such as `flannel-backend`. Also list flags of a newer k3s here if Muster does not know them.";
     HostSkip "host.skip" Cluster Workers List list(&[]),
         "Names of the [host checks](host-rows.md) to skip.";
     HostModules "host.modules" ["wireguard", "ip_vs"] Cluster Workers List list(&[]),
@@ -255,7 +255,7 @@ keys! {
     HostPackages "host.packages" ["iscsi", "nfs"] Cluster Workers List list(&[]),
         "Packages to install with the distribution's package manager: `iscsi`, `nfs`.";
     HostReboots "host.reboots" ["by-hand", "in-turn", "forced"] Cluster Workers Text text("by-hand"),
-        "Who [reboots](maintenance.md#reboots) a machine whose system asks for it: you (`by-hand`), or Muster, one machine at a time (`in-turn`). `forced` is `in-turn`, even if a pod cannot move.";
+        "Who [reboots](maintenance.md#reboots) a machine whose system asks for it: you (`by-hand`), or Muster, one machine at a time (`in-turn`). `forced` is like `in-turn`, but reboots even if a pod blocks the drain.";
     HostFirewall "host.firewall" ["report", "open"] Cluster Workers Text text("report"),
         "What to do about ufw or firewalld: `report`, or `open` the [ports](host.md#the-firewall) that k3s needs.";
     HostMemoryReserve "host.memory-reserve" ["auto", "on", "off"] Cluster Workers Text text("auto"),
@@ -280,18 +280,18 @@ keys! {
         "Name servers to ask: `address` or `address:port`.",
         "the machine's";
     DiscoverySweepNetworks "discovery.sweep.networks" ["local"] Cluster Workers List None,
-        "Networks to scan for peers: `local`, or IPv4 networks up to a /16.",
-        "`[\"local\"]` where nothing else says where to look and the address is not a public IPv4 one, else `[]`";
+        "Networks to scan for peers: `local` for this machine's subnet, or IPv4 networks up to a /16.",
+        "`[\"local\"]` if no other discovery is configured and the node has no public IPv4 address, else `[]`";
     DiscoverySweepRate "discovery.sweep.rate" Cluster Workers Whole whole(450),
         "How many addresses are scanned per second, 16 to 10,000.";
     DiscoveryMdns "discovery.mdns" ["on", "off"] Cluster Workers Text text("off"),
-        "Whether this machine announces itself on its LAN and listens to others: `on` or `off`.";
+        "Whether this machine uses mDNS to announce itself and discover peers on its LAN: `on` or `off`.";
     DiscoveryExecCommand "discovery.exec.command" Cluster Workers List list(&[]),
-        "A program that prints addresses, by its full path, and its arguments. Put no secrets there: `ps` and `muster config show` show them.";
+        "A command that prints the addresses of peers: the program's full path, followed by its arguments. Put no secrets there: `ps` and `muster config show` show them.";
     DiscoveryExecTimeoutMs "discovery.exec.timeout-ms" Cluster Workers Whole whole(5_000),
-        "How long that program may run, 100 to 60,000 ms.";
+        "How long the discovery command may run, 100 to 60,000 ms.";
     DiscoveryFile "discovery.file" Cluster Workers Text None,
-        "File with addresses, one on each line.";
+        "File with the addresses of peers, one per line.";
     DiscoveryAwsFind "discovery.aws.find" ["group", "none", "tag:"] Cluster Workers Text None,
         "Which AWS instances are peers: `group` (its own autoscaling group), `tag:NAME=VALUE`, or `none`.";
     DiscoveryAwsRegion "discovery.aws.region" Cluster Workers Text None,
@@ -338,7 +338,7 @@ keys! {
     DiscoveryOpenstackSecretFile "discovery.openstack.secret-file" Cluster Servers Text None,
         "File with the secret of that credential.";
     DiscoveryOpenstackRegion "discovery.openstack.region" Cluster Workers Text None,
-        "Region in the catalogue.",
+        "Region in Keystone's service catalogue.",
         "the first";
     DiscoveryOpenstackMetadata "discovery.openstack.metadata" Cluster Workers Text None,
         "Base URL of the metadata service.",
@@ -354,11 +354,11 @@ keys! {
         "Base URL of the metadata service.",
         "`http://169.254.169.254`";
     GossipIntervalMs "timing.gossip-interval-ms" Cluster Workers Whole whole(Timing::default().gossip_interval_ms),
-        "Time between two rounds of gossip while nothing happens, 10 to 60,000 ms.";
+        "Time between two rounds of gossip while the cluster is idle, 10 to 60,000 ms.";
     SettleMs "timing.settle-ms" Cluster Workers Whole whole(Timing::default().settle_ms),
         "How long the list of machines must be stable before one machine starts to create the cluster, up to 600,000 ms.";
     NomineePatienceMs "timing.nominee-patience-ms" Cluster Workers Whole whole(Timing::default().nominee_patience_ms),
-        "How long that machine may take before the next one tries, 1,000 to 3,600,000 ms.";
+        "How long a machine may take to create the cluster before the next one tries, 1,000 to 3,600,000 ms.";
     Pools "pools" Cluster Workers Table table(),
         "The [node pools](node-pools.md). Each is a section `[pools.NAME]` with `labels`, `taints` and flags of k3s's agent. `[pools.servers]` and `[pools.agents]` apply to every machine of that role.";
     LabelsServer "labels.on-servers" Cluster Workers List list(&[]),
@@ -378,11 +378,11 @@ keys! {
     HealingNotices "healing.notices" ["leave", "ignore"] Cluster Workers Text text("leave"),
         "What to do when the cloud says that it will terminate this machine: `leave` drains it and removes it from the cluster, `ignore` does nothing.";
     HealingPodTest "healing.pod-test" ["auto", "off"] Cluster Workers Text text("auto"),
-        "Whether a machine must [show that it runs a pod](maintenance.md#the-pod-test) after each start of k3s: `auto` or `off`.";
+        "Whether Muster [tests that a pod can run](maintenance.md#the-pod-test) on a machine after each start of k3s: `auto` or `off`.";
     HealingSpreadAddOns "healing.spread-add-ons" ["auto", "on", "off"] Cluster Workers Text text("auto"),
         "Whether CoreDNS and Traefik get [two pods each](maintenance.md#dns-and-the-ingress): `on`, `off`, or `auto` for clusters that were created with this feature.";
     HealingFastFailover "healing.fast-failover" ["auto", "on", "off"] Cluster Workers Text text("auto"),
-        "Whether a dead machine's pods [leave their Services within seconds](healing.md#fast-failover): `on`, `off` or `auto`. With `auto`, they do in clusters that were created with this feature, unless healing is off.";
+        "Whether a dead machine's pods are [removed from their Services within seconds](healing.md#fast-failover): `on`, `off` or `auto`. With `auto`, this is on in clusters that were created with this feature, unless healing is off.";
     BackupMode "backup.mode" ["auto", "off"] Cluster Servers Text text("auto"),
         "Whether this machine makes and keeps [backups](backups.md): `auto` or `off`.";
     BackupEveryMin "backup.every-min" Cluster Servers Whole whole(BackupSettings::default().every.as_secs() / 60),
@@ -396,7 +396,7 @@ keys! {
     BackupRegion "backup.region" Cluster Servers Text None,
         "Region of a bucket in S3.";
     BackupCredentialsFile "backup.credentials-file" Cluster Servers Text None,
-        "File with the access key of a bucket in S3. Without it, the machine's identity in its cloud.";
+        "File with the access key of a bucket in S3. Without it, Muster uses the machine's cloud identity, such as its IAM role.";
     BackupCaFile "backup.ca-file" Cluster Servers Text None,
         "File with the CA that signed the service's certificate, if that is a private CA.";
     BackupRestore "backup.restore" ["ask", "latest"] Cluster Servers Text text("ask"),

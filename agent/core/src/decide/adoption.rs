@@ -292,7 +292,9 @@ fn plan_trial(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
             return commit_step(case, &Adoption { sqlite: false, ..adoption.clone() }, Watching);
         }
         (Switch::Datastore, _) if is_half_migrated && is_stopped => {
-            return give_up("k3s ended while it copied its data into etcd. For the cause: journalctl -u k3s");
+            return give_up(
+                "k3s exited while it copied its data into etcd. For the cause: journalctl -u k3s",
+            );
         }
         (Switch::Service, Known::Yes(obstacle)) => return give_up(obstacle),
         (Switch::Service, Known::Absent) if seen.is_ready(role) && unhealthy.is_none() => {

@@ -258,7 +258,7 @@ pub(super) fn find_need_for_data(case: &Case<'_>) -> Known<Why> {
         return needed(format!("one server at a time: waits until {} serves", other.name));
     }
     if members.iter().any(|member| member.learner) {
-        return needed("one server at a time: waits until the new server votes".to_owned());
+        return needed("one server at a time: waits until the new server is a voting etcd member".to_owned());
     }
     if others().count() < majority(voters(members).count()) {
         return needed("too few other servers serve, so Muster moves no data. Start them".to_owned());

@@ -32,7 +32,7 @@ pub enum ArrivalBlocker {
     Membership,
     #[error("it has not run a pod yet")]
     Pods,
-    #[error("the cluster needs another server, and this machine does not vote yet")]
+    #[error("the cluster needs another server, and this machine is not a voting etcd member yet")]
     Vote,
     #[error("it could not replace a server: {0}")]
     Fitness(String),

@@ -276,7 +276,7 @@ fn resigns_its_vote(case: &Case<'_>) -> Option<RuleResult> {
         "its member is removed; its Node stays until the cloud confirms that the machine is gone"
     } else if hand_over::is_short_of_time(seen) && !is_drained(case) {
         // Deleting the Node would free the volumes of pods that still run.
-        "its member is removed before its pods have moved, because the machine ends soon"
+        "its member is removed before its pods have moved, because the machine will be terminated soon"
     } else {
         return None;
     };

@@ -133,7 +133,7 @@ fn name_is_taken(seen: &Observed, _: &Settings) -> Option<RuleResult> {
             "{} has recently answered at {}, and may be this machine before a reboot",
             other.name, other.address
         );
-        let why = Why::new(Rule::NameRecentlyUsed, detail, "joins when that address has fallen silent");
+        let why = Why::new(Rule::NameRecentlyUsed, detail, "joins when that address no longer answers");
         return RuleResult::plan(waits(Phase::Seeking, why, WAITING_TICK));
     }
 

@@ -83,7 +83,7 @@ fn who_hears_nobody_is_told_what_came_and_was_dropped() {
         plan.why[0].detail.clone()
     };
     assert!(!detail(0, 0).contains("datagrams") && !detail(0, 0).contains("600"));
-    assert!(detail(7, 0).contains("7 messages arrived that this token does not open"));
+    assert!(detail(7, 0).contains("7 messages arrived that this token cannot decrypt"));
     assert!(detail(0, 9).contains("9 messages name more than 600 members"));
 }
 

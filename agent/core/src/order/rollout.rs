@@ -75,7 +75,8 @@ pub fn read_k3s_upgrade(status: &Status, order: &Upgrade) -> Receipt {
         && later > order
         && later.release != order.release
     {
-        let detail = format!("another command has ended this upgrade, and asks for k3s {}", later.release);
+        let detail =
+            format!("another command has cancelled this upgrade, and asks for k3s {}", later.release);
         return Receipt { id, state: State::Refused(Blocker::new(Cause::Cancelled, detail)), steps };
     }
 
@@ -119,7 +120,7 @@ fn describe_muster_step(machine: &StatusPeer, order: &MusterRelease) -> Step {
         _ if !machine.live => "does not answer".to_owned(),
         Some(progress) => progress.to_string(),
         None if machine.role == Role::Agent => "waits for the servers".to_owned(),
-        None => "has not heard of it yet".to_owned(),
+        None => "has not received the request yet".to_owned(),
     };
     let is_done =
         progress.is_some_and(|progress| matches!(progress.stage, MusterStage::Done | MusterStage::Skipped));
@@ -137,7 +138,9 @@ pub fn read_muster_upgrade(status: &Status, order: &MusterRelease) -> Receipt {
     {
         let detail = match later.is_cancellation() {
             true => "the upgrade was cancelled".to_owned(),
-            false => format!("another command has ended this upgrade, and asks for Muster {}", later.version),
+            false => {
+                format!("another command has cancelled this upgrade, and asks for Muster {}", later.version)
+            }
         };
         return Receipt { id, state: State::Refused(Blocker::new(Cause::Cancelled, detail)), steps };
     }

@@ -201,7 +201,7 @@ pub const ROWS: &[Row] = &[
         "sysctl.kernel.panic_on_oops",
         Sysctl("kernel.panic_on_oops", Exactly("1")),
         Kubelet,
-        "a node with a damaged kernel goes away instead of half working",
+        "a node reboots after a kernel oops, instead of running unreliably",
     ),
     recommended(
         "sysctl.kernel.keys.root_maxkeys",
@@ -225,7 +225,7 @@ pub const ROWS: &[Row] = &[
         "package.iscsi",
         RowKind::Package(Package::Iscsi),
         Advice,
-        "volumes by iSCSI, as Longhorn makes them; on request: `host.packages`",
+        "iSCSI volumes, such as Longhorn's; on request: `host.packages`",
     ),
     recommended(
         "multipath",
@@ -261,7 +261,7 @@ pub const ROWS: &[Row] = &[
         "shutdown",
         RowKind::Logind,
         Advice,
-        "pods end cleanly, within their grace period, before the machine goes off: the kubelet can delay a shutdown only for as long as logind allows, by default 5 s",
+        "pods shut down gracefully before the machine powers off: the kubelet can delay a shutdown only for as long as logind allows, by default 5 s",
     ),
     needed(
         "default-route",
@@ -332,7 +332,7 @@ pub const ROWS: &[Row] = &[
         check(ServerMemory),
         K3s,
         Server,
-        "a server with etcd thrashes in less; documented minimum 2 GiB",
+        "a server with etcd thrashes with less memory; the documented minimum is 2 GiB",
     )
     .servers_only(),
     needed("server-files", check(ServerFiles), K3s, Server, "the API does not start without them")
@@ -511,7 +511,7 @@ pub const ROWS: &[Row] = &[
         check(KernelMessages),
         K3s,
         Everything,
-        "the kubelet reads the kernel's messages and ends where it cannot; containers often lack them",
+        "the kubelet exits if it cannot read the kernel's log, which containers often lack",
     ),
     recommended(
         "disk.free",
@@ -542,7 +542,7 @@ pub const ROWS: &[Row] = &[
         check(Certificates),
         K3s,
         Nothing,
-        "k3s renews its certificates only when it starts; one that runs for a year loses its own",
+        "k3s renews its certificates only when it starts; they expire if it runs for a year",
     ),
     needed(
         "peer.6443",

@@ -103,7 +103,7 @@ pub struct Status {
     /// The last `muster recover` that this machine has accepted.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Box<Recovery>>,
-    /// Why commands that need Muster 0.8.0 on every server must wait.
+    /// Why some commands must wait until Muster is upgraded on every server.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub awaited_upgrade: Option<String>,
     /// Identities that this server and all other live ones refuse, after `muster remove`.

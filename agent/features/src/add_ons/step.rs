@@ -41,7 +41,7 @@ const SECOND_POD: Write = Write {
 const OLD_VALUES: Write = Write {
     requests: &[whole(&[Delete], "helmchartconfigs", "kube-system/traefik")],
     purpose: Purpose {
-        why: "Older releases kept Muster's values there",
+        why: "Removes Muster's own values for Traefik, if an upgraded cluster still has them there",
         stopped_by: "Any change that you have made to it",
         how_to_undo: "The values move to the Secret above",
     },

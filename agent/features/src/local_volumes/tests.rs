@@ -322,7 +322,7 @@ fn a_server_that_waits_for_its_successor_names_its_volume_at_once() {
     facts_of::<LocalVolumes>(&mut cluster.seen).claims_on_own_node = Known::Yes(vec!["shop/data".into()]);
     cluster.plan_after(1);
 
-    assert!(cluster.find_reason(Rule::LeavingWaits).unwrap().contains("until a successor"));
+    assert!(cluster.find_reason(Rule::LeavingWaits).unwrap().contains("until its replacement"));
     assert!(cluster.find_reason(Rule::LeaveRefused).unwrap().contains("shop/data"));
 }
 

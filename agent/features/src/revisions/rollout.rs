@@ -56,7 +56,7 @@ pub fn admit_change(seen: View<'_>, overrides_pause: bool) -> Result<Admitted<to
     let admitted = seen.core.admit_revision(overrides_pause)?;
 
     if !has_enough_servers_for_trial(seen, Role::Server) {
-        return Err(Blocker::new(Cause::Silent, "this server hears fewer than a majority of the servers"));
+        return Err(Blocker::new(Cause::Silent, "this server cannot reach a majority of the servers"));
     }
     Ok(admitted)
 }

@@ -569,7 +569,7 @@ impl Driver {
         if now.dropped_crowded > before.dropped_crowded {
             tracing::warn!(
                 most = MAX_GOSSIP_MEMBERS,
-                "this cluster has more machines than gossip carries, so they do not hear each other: make smaller clusters"
+                "this cluster has more machines than gossip supports, so they cannot all discover each other: split it into smaller clusters"
             );
         }
         if unopened + replayed + undecoded + ignored > 0 {

@@ -61,7 +61,7 @@ pub fn refusal(
         return Some(format!(
             "this machine serves: `{}` (process {}) runs; a node is never sealed, nothing was changed. Make the image of a \
              machine that has not joined a cluster, or first take this one out of its cluster (muster leave --yes) and \
-             reboot it, which ends its containers",
+             reboot it, which stops its containers",
             process.name, process.pid
         ));
     }

@@ -204,7 +204,7 @@ pub const ROWS: &[ImageRow] = &[
         "credential-secret",
         Class::Identity,
         &[Absent("/var/lib/systemd/credential.secret")],
-        "it opens the credentials that systemd sealed for one machine",
+        "it decrypts the credentials that systemd sealed for one machine",
     ),
     row(
         "cloud-init",

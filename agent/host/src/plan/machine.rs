@@ -146,8 +146,11 @@ pub(super) fn judge_hardware_address(live: &LiveFacts, wanted: &HostRequirements
     let is_zero = link.mac.bytes().all(|byte| matches!(byte, b'0' | b':'));
     let is_multicast = first_byte & 1 == 1;
     if is_zero || is_multicast {
-        let detail = format!("{name} has the hardware address {}, which no card may have", link.mac);
-        return Some(RowResult::missing(detail, "give it one of its own"));
+        let detail = format!(
+            "{name} has the hardware address {}, which is invalid because it is all zeros or multicast",
+            link.mac
+        );
+        return Some(RowResult::missing(detail, "give the interface a unique unicast MAC address"));
     }
     Some(RowResult::ok(format!("{} on {name}", link.mac)))
 }

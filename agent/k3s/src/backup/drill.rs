@@ -478,7 +478,7 @@ async fn start_and_count(
         let has_exited = this_run.is_some_and(|state| state.result == "exit-code");
         let should_check_log = is_rehearsal || has_exited;
         if should_check_log && let Some(fatal_line) = read_fatal_line(init, service, start_line).await {
-            return Err(SandboxFailure::Bad(format!("k3s has ended: {fatal_line}")));
+            return Err(SandboxFailure::Bad(format!("k3s has exited: {fatal_line}")));
         }
         if has_failed {
             let log = read_end_of_log(init, service).await;

@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub enum EndPodsError {
     #[error("it is unknown whether pods still run")]
     Unknown(#[from] FsError),
-    #[error("process {} ({}) of a pod has not ended", .0.pid, .0.name)]
+    #[error("process {} ({}) of a pod has not exited", .0.pid, .0.name)]
     StillRuns(PodProcess),
 }
 
@@ -136,7 +136,7 @@ impl EndPods {
             InitKind::OpenRc => self.run_here().await,
         };
         if let Err(error) = attempt {
-            tracing::warn!("the pods were not ended or cleaned up completely: {error:#}");
+            tracing::warn!("the pods were not stopped or cleaned up completely: {error:#}");
         }
 
         match choose_survivor_to_report(&tracker.list_running()?) {

@@ -137,7 +137,7 @@ pub(super) enum Command {
     /// It changes nothing. To measure disk latency, it briefly writes a few kilobytes where etcd will keep
     /// its data.
     #[command(after_help = "Example:\n  muster doctor --peer 10.0.0.12 --peer 10.0.0.13:6443\n\n\
-                      Exit codes: 0 it can do what it is configured for, 5 it can be an agent only, 6 neither.")]
+                      Exit codes: 0 it can run in its configured role, 5 only as an agent, 6 it cannot run k3s.")]
     Doctor {
         /// Also test another machine's ports: 6443, 2379, 2380 and 10250, or the one that you give.
         #[arg(long = "peer", value_name = "ADDR[:PORT]", value_delimiter = ',')]
@@ -225,7 +225,7 @@ pub(super) enum Command {
     /// Show which peers respond, and how each was discovered. It works without the service, and changes
     /// nothing.
     #[command(
-        after_help = "Exit codes: 0 some were found, 3 none.\n\nExample:\n  muster discover --output json"
+        after_help = "Exit codes: 0 peers were found, 3 none were found.\n\nExample:\n  muster discover --output json"
     )]
     Discover,
     /// Check this machine, or the whole cluster with --all. The exit code reports the result, for scripts and
@@ -446,7 +446,7 @@ pub(super) struct ImageArgs {
     /// The root of the image: a directory, or where its file system is mounted.
     #[arg(long, value_name = "DIR")]
     pub(super) root: PathBuf,
-    /// Keep this item, if it is of the kind trace in docs/images.md. Can be repeated.
+    /// Keep this item in the image. Only items that docs/images.md lists as trace can be kept. Can be repeated.
     #[arg(long, value_name = "ROW")]
     pub(super) keep: Vec<String>,
     /// File with a secret that must not be in the image, such as the token. Every file is searched for it.
@@ -456,14 +456,14 @@ pub(super) struct ImageArgs {
 
 #[derive(Args)]
 pub(super) struct HostArgs {
-    /// Prepare a mounted image instead of this machine: files only, no running kernel.
+    /// Prepare a mounted image instead of this machine. Only files are changed, not the running kernel.
     #[arg(long, value_name = "DIR", default_value = "/")]
     pub(super) root: PathBuf,
 }
 
 #[derive(Subcommand)]
 pub(super) enum FoundingCommand {
-    /// Show which machine created the cluster, and what this machine voted for.
+    /// Show which machine created the cluster, and which cluster this machine approved.
     Show,
     /// Allow an expired token to create a new, empty cluster. Use it only if every server of the old cluster
     /// is destroyed.
@@ -530,7 +530,8 @@ pub(super) enum TokenCommand {
     /// Administrators' kubeconfigs stop working. Every machine fetches the new token automatically, including
     /// one that is powered on within 30 days. New machines need the new token.
     #[command(after_help = "Example:\n  muster token rotate > new-token\n\n\
-                            Exit codes: 0 every machine that runs has it, 1 it was refused, or some do not have it yet.")]
+                            Exit codes: 0 every running machine has the new token; 1 it was refused, some machines\n\
+                            do not have it yet, or with --wait, k3s's passwords are still changing.")]
     Rotate(super::token::RotateArgs),
     /// Print this machine's cluster token, to copy it to a new machine.
     #[command(after_help = "Example:\n  muster token show > token")]

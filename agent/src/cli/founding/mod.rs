@@ -164,12 +164,12 @@ fn next_steps(objectors: &Objectors, destroyed: &BTreeSet<String>) -> Vec<String
     };
     let mut steps = Vec::new();
     if !objectors.silent.is_empty() {
-        steps.push("Start the silent machines: the cluster then continues.".to_owned());
+        steps.push("Start the unreachable machines: the cluster then continues.".to_owned());
     }
     if !objectors.agents.is_empty() {
         let agents = objectors.agents.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
         steps.push(format!(
-            "Only if no server of the cluster is left, take its agents out first, which ends their pods. On {agents}: muster leave --yes, and \
+            "Only if no server of the cluster is left, take its agents out first, which stops their pods. On {agents}: muster leave --yes, and \
              when muster why says left-cluster: muster leave --cancel"
         ));
     }

@@ -96,7 +96,7 @@ pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool, wait: Wait) -> any
 fn print_preview(founder: Option<&str>, minutes: u64) {
     if let Some(name) = founder {
         println!(
-            "This would allow another machine to take its place, for the next {minutes} minutes, while {name} is silent."
+            "This would allow another machine to take its place, for the next {minutes} minutes, while {name} is unreachable."
         );
         println!(
             "First try to start {name}: it then continues. Allow another cluster only if that machine is destroyed."

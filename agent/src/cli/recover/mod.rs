@@ -240,7 +240,7 @@ fn print_voters(status: &Status) {
                 Some(seconds) => format!("silent for {seconds} s"),
                 None => "silent".to_owned(),
             },
-            None => "not heard since Muster started here".to_owned(),
+            None => "not seen since Muster started here".to_owned(),
         };
         println!("  {name:<20} {address:<16} {description}");
     }

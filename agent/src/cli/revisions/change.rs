@@ -41,7 +41,7 @@ pub(in crate::cli) struct ChangeArgs {
     /// Return once the change has passed its checks. The rollout continues in the background.
     #[arg(long)]
     pub(super) no_wait: bool,
-    /// Do not try the change in a sandbox first.
+    /// Do not test the change in a sandbox first.
     #[arg(long)]
     pub(super) no_rehearsal: bool,
     /// Only show what would change, restart or be deleted.

@@ -37,7 +37,7 @@ pub(super) enum RevisionCommand {
     /// Change a setting for the whole cluster. Run it on a server.
     #[command(after_help = "Example:\n  muster config set k3s.agent-config.kubelet-arg max-pods=200")]
     Set {
-        /// A key as muster config show prints it, or one flag of k3s.server-config or k3s.agent-config. With + at the end, a list keeps its other items.
+        /// A key as muster config show prints it, or one flag of k3s.server-config or k3s.agent-config. Add + at the end to append to a list.
         key: String,
         /// Text, a number, true, false, or a list such as '["a", "b"]'. For a secret, use apply.
         #[arg(allow_hyphen_values = true)]

@@ -125,7 +125,7 @@ fn changes_passwords(server: &ServingServer<'_>, args: RotateArgs) -> anyhow::Re
         if !accepts_token_only {
             bail!(
                 "k3s's passwords cannot be changed: {obstacle}. Nothing was changed. To rotate only the token, so that \
-                 the old one still opens k3s: muster token rotate --keep-passwords"
+                 the old one still gives access to k3s: muster token rotate --keep-passwords"
             );
         }
         eprintln!("k3s's passwords cannot be changed: {obstacle}.");
@@ -151,7 +151,7 @@ fn refuse_unfinished_removal(server: &ServingServer<'_>) -> anyhow::Result<()> {
             let name = machine.name;
             bail!(
                 "{name} was removed, and has not left yet. Nothing was changed. To finish that: muster remove {name}. \
-                 If it does not obey, power it off, or add --leaked"
+                 If it does not leave, power it off, or add --leaked"
             );
         }
     }
@@ -245,7 +245,7 @@ fn back_up_with_new_token(ctx: &Invocation, settings: &Settings) {
 
 fn print_token_advice(new: &Secret, are_kubeconfigs_revoked: bool) {
     eprintln!("The token is changed. Your token files still have the old one.");
-    eprintln!("Keep the new token outside the cluster, too. It also opens the older backups.");
+    eprintln!("Keep the new token outside the cluster, too. It also decrypts the older backups.");
     if are_kubeconfigs_revoked {
         eprintln!("Administrators' kubeconfigs have lost their rights. For a new one: muster kubeconfig");
         eprintln!("Those from before Muster 0.8.0, and those with --user, work until they expire.");
@@ -259,7 +259,7 @@ fn print_token_advice(new: &Secret, are_kubeconfigs_revoked: bool) {
     if successor::is_at_length_limit(new) {
         let changes = successor::token_history(new).len().saturating_sub(3);
         eprintln!(
-            "A token opens only backups from the last {changes} changes. If you archive backups for longer, archive this token with them."
+            "A token can decrypt only backups from the last {changes} rotations. If you archive backups for longer, archive this token with them."
         );
     }
 }

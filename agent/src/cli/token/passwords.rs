@@ -66,15 +66,15 @@ pub(crate) enum PasswordOutcome {
 pub(crate) fn describe_old_token(passwords: PasswordOutcome) -> String {
     let k3s = match passwords {
         PasswordOutcome::Changed => {
-            "The old token and the old worker token no longer open Muster or k3s.\n\nThe old token still opens:"
+            "The old token and the old worker token no longer give access to Muster or k3s.\n\nThe old token still gives access to:"
         }
         PasswordOutcome::Changing => {
-            "The old token still opens:
+            "The old token still gives access to:
   k3s, until every server has restarted with the new passwords. Give a server
   that is off the new token, or let it be replaced: the restarts wait for it."
         }
         PasswordOutcome::Kept => {
-            "The old token still opens:
+            "The old token still gives access to:
   k3s itself, because its passwords and the worker token have not changed.
   Whoever has them can add an agent, and with etcd become an administrator.
   Let only your machines reach TCP port 6443 of the servers."
@@ -83,10 +83,10 @@ pub(crate) fn describe_old_token(passwords: PasswordOutcome) -> String {
     format!(
         "
 {k3s}
-  Every backup from before now. Change the credentials of your store.
+  Every backup from before now. Change the credentials of your bucket.
 
 Somebody who has used it may have copied:
-  The keys of k3s's CAs and of service accounts, which make an administrator.
+  The keys of k3s's CAs and of service accounts, which give administrator access.
   Replace them: docs/security.md#new-cas
   Every Secret. Change the passwords in them, and run: muster secrets rotate"
     )

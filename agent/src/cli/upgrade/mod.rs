@@ -36,7 +36,7 @@ pub(super) enum UpgradeCommand {
     /// Every server downloads the release first. If a server does not become ready with it, that server rolls
     /// back and the upgrade stops.
     #[command(
-        after_help = "Example:\n  muster upgrade k3s v1.37.2\n\nExit codes: 0 it is done, or without waiting has begun; 1 it was refused, or has stopped."
+        after_help = "Example:\n  muster upgrade k3s v1.37.2\n\nExit codes: 0 finished, or started if the command does not wait; 1 refused or halted."
     )]
     K3s {
         /// The release, such as v1.37.2 or v1.37.2+k3s1.
@@ -61,7 +61,7 @@ pub(super) enum UpgradeCommand {
     /// healthy, and the first failure stops the upgrade. k3s keeps running. A binary that belongs to a
     /// package or a read-only image is skipped.
     #[command(
-        after_help = "Example:\n  muster upgrade muster ./muster-new\n\nExit codes: 0 it is done, or without waiting has begun; 1 it was refused, or has stopped."
+        after_help = "Example:\n  muster upgrade muster ./muster-new\n\nExit codes: 0 finished, or started if the command does not wait; 1 refused or halted."
     )]
     Muster {
         /// The new binary. Pass two files if the cluster has both x86-64 and arm64 machines.

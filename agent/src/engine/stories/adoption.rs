@@ -81,7 +81,7 @@ fn a_move_that_k3s_does_not_finish_is_taken_back() {
         ..MOVE_TO_ETCD
     };
     story.survives_every_fault();
-    assert!(story.play().shows("k3s ended while it copied its data into etcd"));
+    assert!(story.play().shows("k3s exited while it copied its data into etcd"));
 }
 
 fn order_take_over(server: &mut Server) {

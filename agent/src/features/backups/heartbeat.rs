@@ -119,7 +119,7 @@ fn describe_copy(by: &str) -> Why {
     Why::new(
         Rule::TwoClusters,
         format!(
-            "{by} restored a copy while this cluster was silent. This cluster has taken the \
+            "{by} restored a copy while this cluster was unreachable. This cluster has taken the \
              bucket back"
         ),
         "keep one of the two: docs/backups.md#if-the-original-returns. Then end this \

@@ -102,7 +102,7 @@ fn only_programs_of_other_releases_are_deleted() {
     machine.run_until("it is installed", Machine::is_at_goal);
     assert!(
         machine.effects().iter().all(|call| !call.starts_with("GET ")),
-        "it has fetched the program again"
+        "it has downloaded the binary again"
     );
     assert!(!machine.with_story(|_, outside| outside.has(format!("var/lib/muster/programs/{old}"))));
 }

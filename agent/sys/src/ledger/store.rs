@@ -111,7 +111,7 @@ impl Ledger {
         let content = verify_inner_text(&path, &text)?;
         let version = read_version(&path, &content)?;
         if version > VERSION {
-            let cause = format!("it has format {version}, and this program reads format {VERSION}");
+            let cause = format!("it has format {version}, and this version of Muster reads format {VERSION}");
             return Err(LedgerError::Damaged { path, cause, newer: true });
         }
         let inner = parse(&path, &content)?;
@@ -271,7 +271,7 @@ fn parse(path: &Path, content: &str) -> Result<Inner, LedgerError> {
     let version = read_version(path, content)?;
     serde_json::from_str(content).map_err(|error| {
         let cause = format!(
-            "format {version} holds something that this program does not know, at {}",
+            "format {version} holds something that this version of Muster does not know, at {}",
             error_position(&error)
         );
         LedgerError::Damaged { path: path.to_owned(), cause, newer: true }

@@ -169,7 +169,7 @@ fn a_ledger_that_only_a_newer_program_may_go_on_with_is_named_so_and_can_be_look
         inner["version"] = 3.into();
         inner["record"]["heard"] = "later".into();
     });
-    assert_eq!(refusal(), "it has format 3, and this program reads format 2");
+    assert_eq!(refusal(), "it has format 3, and this version of Muster reads format 2");
 
     std::fs::write(state.path().join("ledger.json"), &whole).unwrap();
     rewrite(state.path(), |inner| inner["version"] = 3.into());
@@ -179,7 +179,10 @@ fn a_ledger_that_only_a_newer_program_may_go_on_with_is_named_so_and_can_be_look
     std::fs::write(state.path().join("ledger.json"), &whole).unwrap();
     rewrite(state.path(), |inner| inner["record"]["data"] = serde_json::json!({ "is": "restoring" }));
     let cause = refusal();
-    assert!(cause.starts_with("format 1 holds something that this program does not know"), "{cause}");
+    assert!(
+        cause.starts_with("format 1 holds something that this version of Muster does not know"),
+        "{cause}"
+    );
     assert!(matches!(peek(state.path()), Err(LedgerError::Damaged { newer: true, .. })));
 }
 

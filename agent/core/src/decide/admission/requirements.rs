@@ -73,7 +73,7 @@ impl DrillOutage {
         }
         if !(MIN_OUTAGE_SECONDS..=max_seconds).contains(&seconds) {
             return Err(format!(
-                "--seconds must be from {MIN_OUTAGE_SECONDS} to {max_seconds}: a silent server is replaced after {grace} s."
+                "--seconds must be from {MIN_OUTAGE_SECONDS} to {max_seconds}: an unreachable server is replaced after {grace} s."
             ));
         }
         Ok(())
@@ -196,7 +196,7 @@ impl K3sUpgrade<'_> {
             && Release::parse(configured) > Release::parse(release)
         {
             return Err(format!(
-                "k3s.version names {configured} on this machine, and the newest counts. Change it on all servers first"
+                "k3s.version is {configured} on this machine, which is newer and would override the release that you asked for. Change it on all servers first"
             ));
         }
         for running in &self.running_releases {

@@ -211,7 +211,7 @@ fn find_unhealthy_server(seen: &Observed) -> Option<Why> {
     seen.other_servers().find_map(|claim| {
         let name = &claim.name;
         let next = if !claim.is_ready() && quorum::has_member(seen.own_members(), name) {
-            format!("waits until {name} votes and is ready")
+            format!("waits until {name} is a voting etcd member and is ready")
         } else {
             let failed_check = claim.restart.unhealthy.as_ref()?;
             format!("waits until {name} is healthy: {}", brief(&failed_check.cause))

@@ -49,7 +49,7 @@ fn a_server_does_not_leave_while_another_one_restarts() {
     let unhealthy = |is_persistent| Some(Unhealthy { cause: "no DNS".into(), is_persistent });
     let mut down = leaving(5);
     (claim_of(&mut down, 3).voter, claim_of(&mut down, 3).api) = (None, None);
-    assert!(stays(&down).unwrap().contains("waits until node3 votes"));
+    assert!(stays(&down).unwrap().contains("waits until node3 is a voting etcd member"));
     let mut checked = leaving(3);
     claim_of(&mut checked, 3).restart.unhealthy = unhealthy(false);
     assert!(stays(&checked).unwrap().contains("waits until node3 is healthy"));
@@ -77,7 +77,7 @@ fn a_disruption_budget_stops_a_leave_that_a_person_asked_for() {
     };
     assert_eq!(stays_with(LeaveRequest::by_person("workshop", true, 0)), None);
     let wait = stays_with(LeaveRequest::unattended("spot")).unwrap();
-    assert!(wait.starts_with("leaving-waits") && wait.contains("until a successor"), "{wait}");
+    assert!(wait.starts_with("leaving-waits") && wait.contains("until its replacement"), "{wait}");
     seen.now += Duration::from_secs(300);
     assert_eq!(hazard(&seen, Hazard::Budget), Known::Absent, "the drain is tried again");
     seen.k3s.ready = Known::unknown("the Node", "no answer");

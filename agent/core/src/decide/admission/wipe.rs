@@ -123,9 +123,9 @@ impl WipeFacts {
         }
         if self.servers.is_empty() {
             let risk = if self.is_external {
-                "This machine may have the only copy of the token, and nobody can open the cluster's database without it"
+                "This machine may have the only copy of the token, and k3s cannot decrypt the cluster's keys in the database without it"
             } else {
-                "This machine may have the only copy of its data, and a new node that hears of no cluster may create a second one"
+                "This machine may have the only copy of its data, and a new node that finds no cluster may create a second one"
             };
             return Some(format!("no other server of this machine's cluster answers. {risk}"));
         }

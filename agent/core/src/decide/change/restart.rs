@@ -167,10 +167,12 @@ fn find_server_hold(
 
     match (required_servers, unready_member) {
         (RequiredServers::All, Some(unready_member)) => {
-            return Some(format!("waits until {} votes and is ready", unready_member.node).into());
+            return Some(
+                format!("waits until {} is a voting etcd member and is ready", unready_member.node).into(),
+            );
         }
         (RequiredServers::Majority, Some(_)) if !seen.others_keep_quorum(certificate, members) => {
-            return Some("waits until a majority votes without this server".into());
+            return Some("waits until etcd has a quorum without this server".into());
         }
         _ => {}
     }

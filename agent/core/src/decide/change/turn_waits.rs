@@ -47,7 +47,7 @@ pub fn wait_for_missing_server(seen: View<'_>) -> Option<Cow<'static, str>> {
         name == seen.node.name || seen.other_servers().any(|claim| claim.name == name && claim.serves())
     };
     if let Some(away) = members.iter().find(|member| member.learner || !is_serving(&member.node)) {
-        return Some(format!("waits until {} votes and is ready", away.node).into());
+        return Some(format!("waits until {} is a voting etcd member and is ready", away.node).into());
     }
     let wanted = seen.restart.wanted_servers;
     if members.len() == 2 && wanted > 2 {

@@ -327,7 +327,7 @@ fn advise_on_objection(seen: &Observed, objectors: &Objectors, era: u64) -> Stri
         |precedence| find_server(record, &seen.peers, precedence).filter(|server| server.era > record.era);
     if let Some(later) = find_restored(Precedence::Ours) {
         format!(
-            "{0} serves a copy that was restored while this cluster was silent, and that lacks its last writes. \
+            "{0} serves a copy that was restored while this cluster was unreachable, and that lacks its last writes. \
              Start all servers of this cluster, then keep one of the two: docs/backups.md#if-the-original-returns. \
              Only to keep the copy: muster fold --into {0} --yes",
             later.name
@@ -344,7 +344,7 @@ fn advise_on_objection(seen: &Observed, objectors: &Objectors, era: u64) -> Stri
     {
         format!(
             "nothing is changed here. No server of this agent's cluster answers, and {0} serves a new one. \
-             To join that, which ends the pods here: muster fold --into {0} --yes",
+             To join that, which stops the pods here: muster fold --into {0} --yes",
             later.name
         )
     } else if has_later_cluster(seen, era) && seen.k3s.serves() {

@@ -198,7 +198,7 @@ fn describe_search(seen: &Observed) -> String {
     let dropped = seen.peers.counters.dropped_unopened;
     let mut detail = "no other machine with this token answers".to_owned();
     if dropped > 0 {
-        detail.push_str(&format!("; {dropped} messages arrived that this token does not open"));
+        detail.push_str(&format!("; {dropped} messages arrived that this token cannot decrypt"));
     }
     let crowded = seen.peers.counters.dropped_crowded;
     if crowded > 0 {

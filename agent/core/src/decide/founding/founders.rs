@@ -74,7 +74,7 @@ pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, why: &mut
     } else if let Some(parked) = seen.live().find(|claim| claim.why == Rule::TooManyFounders) {
         // A machine that has seen too many voters stops taking part, so the others see only too few.
         let (name, founders) = (&parked.name, settings.founders);
-        let cause = format!("{name} heard of more machines than founders = {founders} is safe for");
+        let cause = format!("{name} has discovered more machines than founders = {founders} is safe for");
         why.detail = format!("{}; {cause}", why.detail).into();
         why.next = advise_founder_list(seen, settings).into();
     }

@@ -136,7 +136,7 @@ pub(super) fn waits_for_successor(case: &Case<'_>) -> Option<RuleResult> {
         let staying = list_staying_servers(seen).count();
         let detail = format!("this server leaves: {reason}");
         let next = format!(
-            "it votes until a successor does; without it, {staying} of {} servers would remain",
+            "it stays in etcd until its replacement is a voting member; without it, {staying} of {} servers would remain",
             count_wanted_servers(seen, case.settings)
         );
         return RuleResult::note(Why::new(Rule::LeavingWaits, detail, next));
@@ -170,7 +170,7 @@ fn report_failed_successor(case: &Case<'_>, reason: &str) -> Option<Why> {
     let name = &find_failed_successor(seen)?.name;
     let detail = format!("asked to leave ({reason}), but {name} has not become a server in its place");
     let next = format!(
-        "it keeps its vote for up to {}. Run muster why on {name}, and stop the group's refresh",
+        "it stays in etcd for up to {}. Run muster why on {name}, and stop the group's refresh",
         describe_time_left(seen)
     );
     Some(Why::new(Rule::LeaveRefused, detail, next))

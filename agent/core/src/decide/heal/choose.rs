@@ -187,8 +187,10 @@ fn wait_for_drain(healer: &Healer<'_>) -> Option<Advice> {
 
 fn wait_for_members_to_agree(healer: &Healer<'_>) -> Option<Advice> {
     let unlisted_voter = healer.judged.iter().find(|server| server.verdict == Verdict::Stranger)?;
-    let detail =
-        format!("{} reports that it votes, and this server's etcd does not list it", unlisted_voter.name);
+    let detail = format!(
+        "{} reports that it is a voting member, and this server's etcd does not list it",
+        unlisted_voter.name
+    );
     if healer.verdict_age(unlisted_voter) >= SPLIT_DELAY {
         let next =
             "there may be two clusters: nothing is changed until an operator has compared their members";
@@ -317,7 +319,7 @@ fn follow_up_promotion(healer: &Healer<'_>, node: &NodeSeen) -> Option<Advice> {
     // A learner is never overdue, because etcd removes a slow learner itself.
     let is_learner = is_member && !has_vote;
     if waited >= healer.settings.healing.promotion_timeout && !is_learner {
-        let outcome = if is_member { "it votes and is not Ready" } else { "has not" };
+        let outcome = if is_member { "it has joined etcd but is not Ready" } else { "has not" };
         return withdraw(format!("{name} was told to become a server {seconds} s ago, and {outcome}"));
     }
 
@@ -483,7 +485,7 @@ fn plan_removal_with_node(
         return Err(Why::new(Rule::VolumesFreed, diagnosis, next));
     }
     if !node.is_kubelet_silent() {
-        let next = "it is replaced once Kubernetes has noticed that its kubelet is silent";
+        let next = "it is replaced once Kubernetes has noticed that its kubelet does not respond";
         return Err(Why::new(Rule::ServerSilent, diagnosis, next).about(name));
     }
     if !node.is_safe_to_delete() {

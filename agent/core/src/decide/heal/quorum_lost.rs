@@ -98,7 +98,7 @@ fn describe_silent_server(seen: &Observed, name: &str, address: IpAddr) -> Strin
 fn format_silence(seen: &Observed, name: &str, address: IpAddr, since: Option<Instant>) -> String {
     match since {
         Some(since) => format!("{name} at {address}, silent for {} s", seen.age(since).as_secs()),
-        None => format!("{name} at {address}, not heard since Muster started here"),
+        None => format!("{name} at {address}, not seen since Muster started here"),
     }
 }
 

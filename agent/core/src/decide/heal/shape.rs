@@ -35,7 +35,7 @@ struct ServerRank {
 /// Demotes one server when there are more voters than wanted, all of them live.
 pub(super) fn handle_surplus(healer: &Healer<'_>) -> Advice {
     let voters = healer.voter_count();
-    let detail = format!("{voters} servers vote and {} are wanted", healer.wanted_servers());
+    let detail = format!("etcd has {voters} voting members and should have {}", healer.wanted_servers());
     let wrong_count_for = healer.seen.age(healer.seen.heal.since.wrong_server_count);
     let mut live_voters: Vec<&Claim> = healer.live().filter(|claim| claim.votes()).collect();
     let is_healthy_enough = is_healthy_enough_to_demote(healer, &live_voters);

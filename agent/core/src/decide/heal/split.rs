@@ -17,7 +17,7 @@ pub(in crate::decide) fn split(seen: &Observed, certificate: &Certificate) -> Op
         seen.heal.since.unlisted_voters.iter().find(|(_, since)| age(since) >= SPLIT_DELAY)
     {
         let detail = format!(
-            "{name} reports that it votes, and has been missing in this server's member list for {} s",
+            "{name} reports that it is a voting etcd member, and has been missing in this server's member list for {} s",
             age(since).as_secs()
         );
         return Some(Why::new(Rule::MembersSplit, detail, next));
@@ -25,6 +25,6 @@ pub(in crate::decide) fn split(seen: &Observed, certificate: &Certificate) -> Op
     let reporter = seen
         .live_in(certificate)
         .find(|claim| seen.knows_current_recovery(claim) && claim.asks() == Some(Ask::Split))?;
-    let detail = format!("{} reports a server that votes and is not in its member list", reporter.name);
+    let detail = format!("{} reports a voting etcd member that is not in its member list", reporter.name);
     Some(Why::new(Rule::MembersSplitTold, detail, next))
 }

@@ -124,9 +124,11 @@ fn was_asked_to_leave(case: &Case<'_>) -> Option<RuleResult> {
 
     // A learner waits for its promotion or removal. Without a live server, neither can come.
     if give_up::may_become_voter(case) && case.seen.find_join_server(case.certificate).is_some() {
-        let detail =
-            format!("this server leaves ({}), and etcd may count its vote at any moment", request.reason);
-        let next = "continues when it votes, or the cluster has removed its member";
+        let detail = format!(
+            "this server leaves ({}), and etcd may promote it to a voting member at any moment",
+            request.reason
+        );
+        let next = "continues when it is promoted, or the cluster has removed its member";
         return RuleResult::note(Why::new(Rule::LeavingWaits, detail, next));
     }
     // Stop k3s before discarding, because its etcd may have started since the disk was read.
@@ -244,7 +246,7 @@ fn waits_for_its_turn(case: &Case<'_>) -> Option<RuleResult> {
     }
     let first = roles::find_server_ahead(seen, certificate)?;
     let detail = format!("{} joins first: etcd takes one new server at a time", first.name);
-    let why = Why::new(Rule::JoinsSerialised, detail, "continues when that one votes or is gone");
+    let why = Why::new(Rule::JoinsSerialised, detail, "continues when that server has joined or is gone");
     let wake = if first.is_join_healthy() { FAST_TICK } else { WAITING_TICK };
     RuleResult::plan(acts(Phase::Joining, why, vec![ask_members(server, certificate)], wake))
 }

@@ -62,7 +62,7 @@ pub(in crate::decide) fn handle_removal(case: &Case<'_>) -> Option<RuleResult> {
     let symptom: &str = if let Some(notice) = &notice {
         &notice.detail
     } else if has_new_address {
-        "its address is not the one under which it voted"
+        "its address has changed since it joined etcd"
     } else if seen.has_tombstone() {
         "its etcd left a tombstone"
     } else if seen.is_voteless() && has_member_list {

@@ -117,7 +117,7 @@ fn yield_to_silent_server(
         certificate.first_servers.iter().any(|id| *id != seen.node.id && is_silent_and_no_voter(id));
     if has_silent_first_server && seen.age(seen.watch.peers_stable_since) < RESERVATION_PERIOD {
         let wanted = count_wanted_servers(seen, settings);
-        let detail = format!("a first server is silent; {taken} of {wanted} servers");
+        let detail = format!("one of the first servers is unreachable; {taken} of {wanted} servers");
         let next =
             format!("its place becomes free if nothing changes for {} s", RESERVATION_PERIOD.as_secs());
         return Some(Choice::Wait(Why::new(Rule::PlaceKept, detail, next)));
@@ -179,7 +179,8 @@ pub(in crate::decide) fn explain_held_name(seen: &Observed, members: &[MemberSee
     let place = member.address.map_or_else(|| "an unknown address".to_owned(), |address| address.to_string());
     let detail = format!("a member named {} at {place} is still in the cluster", member.node);
     let next = format!(
-        "if it had this machine's address, a server removes it by itself. Otherwise, and only if that \
+        "if it had this machine's address, a server removes it by itself. If it had hostPath volumes, read \
+         docs/volumes.md#hostpath-volumes before you delete its Node. If it had another address, and only if that \
          machine is gone for good, run on a server: kubectl delete node {}",
         member.node
     );

@@ -284,7 +284,7 @@ fn recover_from_own_data(
         };
     if seen.age(seen.watch.muster_started_at) < LISTEN_PERIOD {
         let next = format!("continues when Muster has listened for {} s", LISTEN_PERIOD.as_secs());
-        let detail = "it is not known yet which servers are silent";
+        let detail = "it is not known yet which servers are unreachable";
         return RuleResult::note(Why::new(Rule::RecoveryWaitsForGossip, detail, next));
     }
     let recovery = new_decision(seen, certificate, &request.reason);

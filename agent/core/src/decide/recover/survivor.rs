@@ -86,7 +86,7 @@ impl Survivor<'_> {
         }
         if step == RecoveryStep::Fencing {
             if let Some(name) = super::automatic::awaited_server(seen) {
-                let detail = format!("{name} fell silent before it had moved its data aside");
+                let detail = format!("{name} became unreachable before it had moved its data aside");
                 let next = "continues when it answers, or when its cloud reports it as terminated";
                 return Some(Why::new(Rule::RecoveryWaitsForFence, detail, next));
             }

@@ -10,44 +10,44 @@ use super::{ERROR, Limit, REFUSAL, ResolvedBy, STEPS, Section, Severity};
 rules! {
     "Before anything runs" STEPS {
         BootUrlUnfetched "boot-url-unfetched" Either:
-            "the kernel's command line names an address in `muster.config-url` or `muster.token-url`, and no configuration or token comes from there"
+            "the kernel's command line has a URL in `muster.config-url` or `muster.token-url`, and the configuration or token cannot be downloaded from it"
             | "tries again after 1 to 30 seconds; needs it once per boot"
             | "make the boot server answer. To test it, `curl` the address from this machine";
         ConfigurationRefused "configuration-refused" Either:
             "the configuration has an error, or there is no usable token. `muster why` shows each file and line"
             | "reads the files again when they change"
-            | "correct the lines that are named";
+            | "correct the lines that `muster why` shows";
         ConfigurationChanged "configuration-changed" Either [Alert]:
             "the settings were changed after Muster started, or now have an error. Muster still uses the old ones"
             | "checks again every few seconds"
-            | "`systemctl restart muster`; k3s keeps running. Immutable settings, such as its name and networks, must be put back";
+            | "`systemctl restart muster`; k3s keeps running. If you changed an immutable setting, such as the cluster's name or networks, undo that first";
         ClusterKeeps "cluster-keeps" Either [Alert]:
             "the settings have other networks, another domain or another datastore than the running cluster, or lack its `secrets-encryption`. These cannot be changed in an existing cluster"
             | "keeps running with what the cluster has"
             | "put back the values that `muster why` shows";
         ConfigurationDoubtful "configuration-doubtful" Either [Alert]:
-            "a setting is probably a mistake. This machine cannot create a cluster, so it accepts the setting"
+            "a setting is probably a mistake. Muster accepts it, because this machine cannot create a cluster with it"
             | "nothing, because the cluster may depend on it"
             | "run `muster config check`, and read each line before you change anything";
         ConfigurationUnprotected "configuration-unprotected" Either [Alert]:
-            "users other than root can change a file or directory of the settings. New machines refuse such files; this one has run before"
+            "users other than root can write to a configuration file or directory. A new machine would refuse to start, but this one has run before"
             | "keeps running"
             | "run the commands that `muster why` shows";
         HostName "host-name" Either:
             "Kubernetes does not accept the host name: it is empty, `localhost`, too long, or has a character such as `_`"
-            | "looks again"
+            | "checks again"
             | "set `node-name`, or give the host another name";
         NoDefaultRoute "no-default-route" Either:
             "the machine has no default route, and neither `node-ip` nor `interface` is set"
-            | "looks again"
+            | "checks again"
             | "add a route. One to a [dummy interface](host.md#the-nodes-address) is enough";
         NoNodeAddress "no-node-address" Either:
-            "this machine has no address that fits: `node-ip` or `interface` names one that is not here, the interface is not up yet, or pods have IPv4 and IPv6 and the interface has only one of them"
-            | "looks again"
+            "this machine has no usable node address: `node-ip` or `interface` refers to one that does not exist here, the interface is not up yet, or the cluster is dual-stack and the interface has only one address family"
+            | "checks again"
             | "correct `node-ip` or `interface`, or give the interface the address that `muster why` shows";
         NoInitSystem "no-init-system" Either:
             "neither systemd nor OpenRC runs here"
-            | "looks again"
+            | "checks again"
             | "use a system with one of them: k3s runs as a service";
         GossipPortTaken "gossip-port-taken" Either:
             "another process uses the gossip port"
@@ -60,7 +60,7 @@ rules! {
         LedgerUnreadable "ledger-unreadable" Either:
             "the ledger, the file with this machine's identity and cluster, is damaged or was edited"
             | "changes nothing; k3s keeps running"
-            | "undo the change if somebody edited it. Do not put an old copy back: later decisions are missing there. Otherwise make this machine a new node: `muster reset`";
+            | "if the file was edited, undo the edit. Do not restore an old copy, because it lacks later decisions. Otherwise rejoin as a new node: `muster reset`";
         LedgerNewer "ledger-newer" Either:
             "a newer version of Muster wrote the ledger"
             | "changes nothing; k3s keeps running"
@@ -86,38 +86,38 @@ rules! {
         HostOtherK3s "host.other-k3s" Either:
             "k3s runs here, and Muster has no record of it: a cluster may depend on it"
             | "changes nothing on this machine, and parks"
-            | "do not stop that k3s. To adopt its cluster: `muster adopt`. To leave the machine to its cluster: `systemctl disable --now muster`. If Muster installed that k3s and lost its state directory, put the directory back as it was last";
+            | "do not stop that k3s. To adopt its cluster: `muster adopt`. To keep Muster off this machine: `systemctl disable --now muster`. If Muster installed that k3s and lost its state directory, restore the directory's latest state, not an older copy";
         HostMetadata "host.metadata" Either:
             "the routing rules that keep pods away from a cloud's [metadata service](clouds.md#pods-and-the-metadata-service) were deleted, or cannot be set"
             | "sets them again, and does not start k3s without them"
-            | r#"find the program that deletes them, or use a kernel with policy routing. If no metadata service leads to the token, set `host.skip = ["metadata"]`"#;
+            | r#"find the program that deletes them, or use a kernel with policy routing. If the metadata service gives no access to the cluster token, set `host.skip = ["metadata"]`"#;
         HostDefaultRoute "host.default-route" Either:
             "the machine has no default route, so it reaches no Kubernetes service"
             | "parks, unless `node-ip` or `interface` is set"
             | "[add a route](host.md#the-nodes-address)";
         HostHostName "host.host-name" Either:
             "Kubernetes does not accept the host name"
-            | "parks"
+            | "parks: changes nothing until you act or the cause is gone"
             | "set `node-name`, or give the host another name";
         HostClock "host.clock" Either:
-            "the clock shows a day before 1980; k3s would not start"
-            | "parks"
+            "the clock is set to a date before 1980, so k3s would not start"
+            | "parks: changes nothing until you act or the cause is gone"
             | "set the clock";
         HostCgroupControllers "host.cgroup.controllers" Either:
             "the kernel does not give k3s a cgroup controller that it needs"
-            | "parks"
+            | "parks: changes nothing until you act or the cause is gone"
             | "add `cgroup_memory=1 cgroup_enable=memory` to the kernel's command line, then reboot";
         HostCgroupVersion "host.cgroup.version" Either:
             "the machine boots with cgroup version 1, and k3s refuses that since 1.35"
-            | "parks"
+            | "parks: changes nothing until you act or the cause is gone"
             | r#"boot with version 2; or write `kubelet-arg = ["fail-cgroupv1=false"]` under `[k3s.server-config]` and `[k3s.agent-config]`"#;
         HostPort6444 "host.port.6444" Either:
             "another process uses TCP port 6444"
-            | "parks"
+            | "parks: changes nothing until you act or the cause is gone"
             | "`muster doctor` shows the process. If it is a k3s, do not stop it: a cluster may depend on it. Move any other process to another port";
         HostPort10250 "host.port.10250" Either:
             "another process uses TCP port 10250"
-            | "parks"
+            | "parks: changes nothing until you act or the cause is gone"
             | "`muster doctor` shows the process. If it is a k3s, do not stop it: a cluster may depend on it. Move any other process to another port";
         HostPort6443 "host.port.6443" Either:
             "another process uses TCP port 6443"
@@ -132,27 +132,27 @@ rules! {
             | "the machine can become an agent, not a server"
             | "`muster doctor` shows the process. If a cluster uses it, leave it alone: this machine can still be an agent. Only if nothing uses that etcd: `systemctl disable --now etcd`";
         HostPortShadowed "host.port.shadowed" Either [Alert]:
-            "a process listens on a port that a pod has taken, or on TCP 80 or 443, which k3s's ingress would take"
+            "a process on the host listens on a port whose traffic goes to a pod, or on TCP 80 or 443, which k3s's ingress would take over"
             | "parks a new machine. On a member, only reports it"
             | "move the process or the Service to another port, or disable Traefik. See [ports that k3s takes](host.md#ports-that-k3s-takes)";
         HostDiskExec "host.disk.exec" Either:
             "k3s's data directory is on a file system that is mounted with `noexec`, and k3s runs its binaries from there"
-            | "parks"
+            | "parks: changes nothing until you act or the cause is gone"
             | "mount it without `noexec`. Only on a machine that was never in a cluster: set `k3s.data-dir` to another file system";
         HostSysctlNetIpv4IpForward "host.sysctl.net.ipv4.ip_forward" Either:
             "another program switched IP forwarding off while k3s runs. The same rule watches the other [needed sysctls, and swap](host.md#while-k3s-runs)"
             | "switches it on again, and reports it for an hour"
-            | "find the program that changes it, or name the row in `host.skip`";
+            | "find the program that changes it, and stop it from doing so. If the change is intended, add the check's name to `host.skip`, but pods cannot reach other machines without IP forwarding";
         HostMemoryServer "host.memory.server" Either:
             "the machine has too little memory for a server"
             | "the machine can become an agent"
             | r#"add memory, or set `role = "agent"`"#;
         HostSkip "host.skip" Either:
-            "`host.skip` names a row that does not exist"
+            "`host.skip` lists a [host check](host-rows.md) that does not exist"
             | "keeps running"
             | "correct the name";
         HostUnfitForServer "host-unfit-for-server" Muster:
-            "one of the rows above forbids a server here"
+            "a host check has failed that a server must pass. `muster doctor` shows which"
             | "the machine joins as an agent"
             | "";
     }
@@ -172,37 +172,37 @@ rules! {
         K3sUpgrade "k3s-upgrade" Either:
             "a different release of k3s is downloaded, and is not running yet"
             | "restarts k3s with it: one server at a time, then the agents"
-            | "with one or two servers: the command that `muster why` shows";
+            | "with one or two servers, run the command that `muster why` shows";
         K3sUpgradeHalted "k3s-upgrade-halted" Either [Urgent]:
-            "a machine did not become ready with another release of k3s, or what ran before did not run again"
-            | "puts the previous release back on that machine, where etcd allows it. No other machine begins"
+            "a machine did not become ready with the new release of k3s, or workloads that ran before the upgrade did not start again"
+            | "rolls that machine back to the previous release, if etcd allows it, and upgrades no other machine"
             | "find the cause there: `muster log -v`, `journalctl -u k3s`. Then `muster upgrade k3s` with the same release, or another one";
         K3sImagesMissing "k3s-images-missing" Either [Alert]:
-            "this machine takes k3s's images from an archive, and no source has the archive of the next release"
+            "this machine loads k3s's images from an air-gap archive, and no source has the archive of the next release"
             | "tries all sources again. No server starts that release meanwhile"
             | "put the archive next to the release's binary, and list it in the checksum file there";
         K3sImagesOld "k3s-images-old" Either:
-            "the cluster was upgraded, this machine's archive of images names no release or an older one, and no source has the new archive"
+            "the cluster was upgraded, this machine's air-gap image archive is for an older or unknown release, and no source has the new archive"
             | "joins anyway, and tries all sources again every 10 minutes"
             | "put the archive next to the release's binary. If this machine's archive is the right one, add the release to its file name";
         MachineUnwell "machine-unwell" Either [Urgent]:
-            "a machine's Node may be Ready, but Secrets cannot be read through that server, or a workload of the system has not run since k3s restarted there"
-            | "lets no other machine begin a planned restart. If the release or the settings are new, goes back after 5 minutes"
+            "a machine is unhealthy, even if its Node is Ready: Secrets cannot be read through that server, or a system workload has not run since k3s restarted there"
+            | "holds planned restarts on all other machines. If the release or the settings are new, rolls them back after 5 minutes"
             | "see [after a restart](maintenance.md#after-a-restart)";
         PodTest "pod-test" Muster:
-            "k3s has started, and this machine has yet to show that a pod starts there, and reaches the cluster"
+            "k3s has started, and Muster has not verified yet that a pod can start on this machine and reach the cluster"
             | "waits for a new pod there, or runs a short-lived one"
             | "nothing";
         PodsDoNotStart "pods-do-not-start" Person:
             "a machine's Node is Ready, but a new pod does not start there, the API does not reach its kubelet, or its pods are cut off from Services or from all other machines"
-            | "quotes Kubernetes, and repeats the test. If a new release or new settings are the cause, goes back after 5 minutes"
+            | "reports Kubernetes's error, and repeats the test. If a new release or new settings are the cause, rolls them back after 5 minutes"
             | "fix the quoted cause. See [the pod test](maintenance.md#the-pod-test)";
         PodNetwork "pod-network" Person:
             "for a minute, a machine's pods have not reached a Service, DNS or the pods of another machine. Or they resolve outside names differently from the machine, or clients cannot reach the ingress"
             | "reports it, and keeps probing"
-            | "`muster why` on that machine names the checks. See [the pods' network](maintenance.md#the-pods-network)";
+            | "`muster why` on that machine shows which checks fail. See [the pods' network](maintenance.md#the-pods-network)";
         IngressUnchecked "ingress-unchecked" Muster(Unlimited):
-            "the cluster has only one machine, or the ingress of another has never answered, so nobody checks that its firewall admits clients"
+            "no other machine can check that the firewall lets clients reach the ingress, because the cluster has only one machine, or another machine's ingress has never answered"
             | "connects to the ingress from the machine itself"
             | "open your site from another computer";
         WorkloadDown "workload-down" Person:
@@ -211,16 +211,16 @@ rules! {
             | "repair or delete it. For the cause: `kubectl get pods -A`";
         K3sSettingsFailed "k3s-settings-failed" Person [Urgent]:
             "k3s did not work on this machine after its settings were changed"
-            | "gives k3s the last settings that worked. No other machine begins a planned restart"
+            | "rolls k3s back to the last settings that worked, and holds planned restarts on all other machines"
             | "correct or undo the change, and restart Muster. To try the same settings again: `muster retry`. See [after a restart](maintenance.md#after-a-restart)";
         SettingsChanging "settings-changing" Muster(Rollout) [Progress]:
-            "a change of the cluster's settings is on its way"
-            | "applies it one machine at a time, and takes it back if one is unhealthy"
-            | "nothing. To see how far it is: `muster config diff`";
+            "a change of the cluster's settings is being rolled out"
+            | "applies it one machine at a time, and rolls it back if a machine becomes unhealthy"
+            | "nothing. To see the progress: `muster config diff`";
         SettingsStalled "settings-stalled" Person:
             "a change of the cluster's settings has not finished after 30 minutes"
             | "keeps waiting"
-            | "`muster config diff` names the machines that are behind. They need TCP to the servers' gossip port. To give up: `muster config undo`";
+            | "`muster config diff` lists the machines that are behind. They must be able to reach the servers' gossip port over TCP. To roll the change back: `muster config undo`";
         SettingsRefused "settings-refused" Person:
             "this machine cannot use the cluster's settings"
             | "keeps the ones that it has, and checks again. A new machine does not join"
@@ -230,46 +230,46 @@ rules! {
             | "uses each machine's own value"
             | "choose one: `muster config set KEY VALUE`";
         SettingsMixed "settings-mixed" Either:
-            "old and new machines in a cloud differ in a setting that [a refresh changes](configuration.md#change-the-cluster-by-its-file)"
+            "old and new machines of an autoscaling group differ in a setting that [an instance refresh changes](configuration.md#change-the-cluster-by-its-file)"
             | "uses the higher number of servers, and otherwise each machine's own value"
             | "let the refresh finish, or choose one value: `muster config set KEY VALUE`";
         SettingsUnusable "settings-unusable" Person:
             "a new machine could not replace a server with [its settings](configuration.md#change-the-cluster-by-its-file)"
-            | "runs it as an agent. It does not arrive, so a refresh stops"
+            | "runs it as an agent, and does not report it to its autoscaling group as ready, so an instance refresh stops"
             | "correct the setting that `muster why` shows, or go back to the old file";
         ChangeIgnored "change-ignored" Person:
-            "all servers have a newer k3s in their image, or a newer value in their files than the revision that overrides it"
+            "all servers have a newer k3s in their image, or a newer value in their configuration files, but the cluster's own release or settings override it"
             | "keeps what the cluster has"
             | "run the command that `muster why` shows. Or put the cluster's value into the file, or its release into `k3s.version`";
         FileMissing "file-missing" Person:
-            "a setting names a file that this machine does not have"
+            "a setting refers to a file that this machine does not have"
             | "nothing. What needs the file fails, perhaps only when this machine becomes a server"
             | "on a server that has the file: `muster config put FILE`. Or copy it here";
         FilesDiffer "files-differ" Either:
             "k3s reads a file on this server that another machine lacks, such as a static pod"
             | "nothing. The file is lost when the servers that have it are replaced"
-            | "[give it to the cluster](configuration.md#files): `muster config put FILE`. If the difference is meant, nothing";
+            | "[distribute it to the cluster](configuration.md#files): `muster config put FILE`. If the difference is intended, nothing";
         K3sVersionOverruled "k3s-version-overruled" Muster(Unlimited):
             "`k3s.version` on this machine is newer than the release of its cluster"
             | "uses the release of the cluster"
             | "nothing. To change the cluster: `muster upgrade k3s`";
         K3sRestartWaits "k3s-restart-waits" Muster:
-            "another server stopped voting just before k3s was due to restart here"
+            "another server's etcd member became unavailable just before k3s was due to restart here"
             | "tries again"
             | "";
         K3sUpgradeRefused "k3s-upgrade-refused" Either:
-            "this k3s cannot follow the one that runs: it is of an older minor release, it skips one, it was built earlier and lacks fixes, or the two releases of etcd do not work together"
+            "the running k3s cannot be upgraded to this release: it is an older minor release, it skips a minor release, it was built earlier and lacks fixes, or the two etcd versions are incompatible"
             | "keeps the old k3s"
             | "upgrade first to the release that `muster why` shows";
         K3sUpgradeWaits "k3s-upgrade-waits" Either:
             "this agent would get a newer k3s than a server has, or a server has not reported its release"
             | "keeps the old k3s until all servers have the new one"
-            | "upgrade the servers, Muster before k3s, and start the one that is named";
+            | "upgrade the servers first, Muster before k3s. If the server that `muster why` shows is down, start it";
     }
     "Peers" STEPS {
         NoPeerAnswers "no-peer-answers" Either:
-            "no other machine answers. `muster why` counts messages that could not be opened, which come from machines with another token or cluster name, and gives the state of every source"
-            | "asks every source again and again"
+            "no other machine answers. `muster why` shows the state of each discovery source, and counts the messages that could not be decrypted, which come from machines with another token or cluster name"
+            | "keeps querying every discovery source"
             | "run `muster discover`. Compare the token and `cluster` on the machines, and open the gossip port for UDP both ways";
         ParametersDiffer "parameters-differ" Either:
             "another machine has a different value of a setting that must be the same everywhere. `muster why` shows both values"
@@ -286,15 +286,15 @@ rules! {
         IdentityCloned "identity-cloned" Either:
             "this machine's disk is a copy of another machine's disk, or a snapshot from before it joined"
             | "parks the copy, or both machines; k3s of the original keeps running"
-            | "on the copy: `muster reset`, or power it off. Then restart `muster` on the original, again while it still reports this";
+            | "on the copy, run `muster reset`, or power it off. Then restart `muster` on the original, and repeat that if it still reports this rule";
         DiskRolledBack "disk-rolled-back" Muster:
-            "this member's disk was put back to a snapshot"
+            "this member's disk was restored from a snapshot"
             | "continues. A server whose etcd has lost entries rejoins empty"
             | "";
         MachineIdShared "machine-id-shared" Either:
             "another live machine has the same `/etc/machine-id`: both were copied from one image"
             | "keeps running"
-            | "empty `/etc/machine-id` in the image. Do not change it on machines that are in a cluster: they would lose their place there";
+            | "empty `/etc/machine-id` in the image. Do not change it on machines that are in a cluster, because they would lose their membership";
         ProductUuidShared "product-uuid-shared" Either:
             "another live machine has the same hardware UUID"
             | "keeps running"
@@ -309,11 +309,11 @@ rules! {
             | "set `interface` on every machine to the network interface by which the machines reach each other";
         TokenChanging "token-changing" Muster(Rollout):
             "somebody ran `muster token rotate`, and not all machines use the new token yet"
-            | "gives it to every member. No machine sends with the new token until the others accept it"
+            | "distributes it to every member. No machine encrypts with the new token until the others accept it"
             | "if it lasts, upgrade Muster on the machines that `muster why` shows, or switch them off";
         AccessNotUpdated "access-not-updated" Either [Alert]:
             "a server cannot write the binding `muster-admins`, or cannot read or write the record of removed machines"
-            | "tries again. Until then, kubeconfigs from before a rotation keep their rights, and new ones have none"
+            | "tries again. Until it succeeds, kubeconfigs from before a token rotation keep their permissions, and new ones have none"
             | "correct the error that `muster why` shows, such as an admission webhook. `kubectl` as root on a server needs no binding";
         K3sPasswordsChanging "k3s-passwords-changing" Muster(Rollout):
             "the new token has new passwords for k3s, and some servers still accept the old ones"
@@ -321,7 +321,7 @@ rules! {
             | "if it lasts, look at the server that `muster why` shows: start it, give it the new token, or upgrade its Muster";
         ClusterRenamed "cluster-renamed" Either:
             "`cluster` in the configuration is not the name with which this machine joined its cluster"
-            | "parks"
+            | "parks: changes nothing until you act or the cause is gone"
             | "put the old name back, and restart `muster`: a cluster cannot be renamed. Only to move this machine to another cluster: `muster reset`";
     }
     "Creating the cluster" STEPS {
@@ -330,23 +330,23 @@ rules! {
             | "waits"
             | "start the missing machines";
         VotersHeard "voters-heard" Muster:
-            "a new machine answered"
+            "another possible founder was discovered"
             | "saves its name, and continues"
             | "";
         TooManyFounders "too-many-founders" Either:
-            "more machines have booted than `founders` is safe for: they could create two clusters"
-            | "parks"
+            "so many machines have booted that two separate groups could each reach the number in `founders`, and create two clusters"
+            | "parks: changes nothing until you act or the cause is gone"
             | "copy the line that `muster why` shows into the configuration of every machine, and restart `muster` there. It [names the founders](create.md#which-machines-create-the-cluster)";
         NotAFounder "not-a-founder" Either:
-            "`founders` names other machines, and not this one"
+            "this machine is not listed in `founders`"
             | "waits for them, and joins the cluster"
-            | "start the machines that are named. If this machine should be one of them, write its address into `founders` on every machine";
+            | "start the listed machines. If this machine should be one of them, add its address to `founders` on every machine";
         OneFounderManyMachines "one-founder-many-machines" Either:
             "with `founders = 1`, every machine that has this configuration could create a cluster of its own"
-            | "parks"
+            | "parks: changes nothing until you act or the cause is gone"
             | "copy the line that `muster why` shows into the configuration of every machine. It names the one machine that creates the cluster";
         GroupExceedsFounders "group-exceeds-founders" Either:
-            "the cloud says that this group can have more machines than `founders` is safe for"
+            "this autoscaling group can grow so large that two parts of it could each reach the number in `founders`, and create two clusters"
             | "keeps running; reports `too-many-founders` if that happens"
             | r#"set `founders` on every machine to the number that `muster why` names, or limit the size of the group. Machines that will only be workers can have `role = "agent"`"#;
         ViewSettling "view-settling" Muster:
@@ -386,11 +386,11 @@ rules! {
             | "asks that machine, and proposes the same cluster again if it answers"
             | "";
         FounderUnproven "founder-unproven" Muster:
-            "the machine that is creating the cluster has not proved itself yet: its API does not answer here, or shows another CA"
+            "the machine that is creating the cluster cannot be verified yet: its API is unreachable from here, or presents another CA"
             | "does not approve it; asks again"
-            | "if it lasts, open TCP 6443 of that machine from here";
+            | "if it lasts, allow TCP 6443 from this machine to that one";
         Voting "voting" Muster:
-            "the machine that is creating the cluster has proved itself"
+            "this machine has verified the API and the CA of the machine that is creating the cluster"
             | "writes that to disk, and approves its cluster"
             | "";
         WaitingForVotes "waiting-for-votes" Muster:
@@ -398,11 +398,11 @@ rules! {
             | "waits"
             | "";
         Overtaken "overtaken" Muster:
-            "another machine's turn began"
+            "another machine has started a newer attempt to create the cluster"
             | "withdraws its own proposal"
             | "";
         BallotPause "ballot-pause" Muster:
-            "another machine was faster"
+            "another machine's attempt to create the cluster came first"
             | "tries again after a random pause"
             | "";
         CertificateRefused "certificate-refused" Either:
@@ -410,7 +410,7 @@ rules! {
             | "does not approve it"
             | "compare the settings; see `parameters-differ`";
         VotedFounderSilent "voted-founder-silent" Either:
-            "the machine that was creating the cluster does not answer. It may have finished"
+            "the machine that was creating the cluster does not answer. Its cluster may already exist"
             | "waits for it, or for another machine that has not approved its cluster"
             | "start that machine. Only if it is destroyed: [annul its \
                cluster](recovery.md#the-founder-is-gone)";
@@ -419,8 +419,8 @@ rules! {
             | "waits"
             | "put the settings back that `muster why` shows";
         BallotsUsedUp "ballots-used-up" Either:
-            "a machine sent the highest number that an attempt can have. Muster itself never does that"
-            | "parks"
+            "a machine sent the highest possible attempt number, so no further attempt to create the cluster can start. Muster itself never sends it"
+            | "parks: changes nothing until you act or the cause is gone"
             | "find out which machine holds the token and is not yours; then [annul the \
                cluster](recovery.md#the-founder-is-gone)";
         Founding "founding" Muster:
@@ -453,7 +453,7 @@ rules! {
             | "power on a machine of that cluster. Only if all of them are destroyed: `muster recover --from latest`";
         BackupsUnknown "backups-unknown" Either:
             "Muster cannot tell whether the bucket has backups of a lost cluster; `muster why` shows the cause"
-            | "creates no cluster, and asks again every 20 seconds"
+            | "creates no cluster, and checks the bucket again every 20 seconds"
             | "fix the cause. Only if you want a new, empty cluster: `muster founding open`";
         ClusterInStore "cluster-in-store" Either:
             "the bucket has the [heartbeat](backups.md#without-a-person) of a cluster with this name and token, which may still run"
@@ -476,41 +476,41 @@ rules! {
             | "waits, and joins when that machine answers. With `backup.restore = \"latest\"`, takes over once the cloud reports it as terminated"
             | "fix the network between them. Only if that machine is destroyed: `muster recover --from latest`";
         TokenRetired "token-retired" Either:
-            "the cluster's token was changed, and this machine still has the old one. New machines get it from an old image or launch template"
+            "the cluster's token was rotated, and this machine still has the old one. On a new machine, it usually comes from an outdated image or launch template"
             | "creates no cluster and joins none, also after a reboot. A member keeps running"
             | "write the new token into this machine's token file, and into the image or template. On a server or a spare, `muster token show` prints it, or `muster token worker` for a worker. Only if that cluster is destroyed, restore a saved backup, or create the next cluster with another token: `muster token new`";
         FoundingClosed "founding-closed" Either:
             "the token is too old to create a cluster, and no machine that answers knows one"
             | "creates no cluster; joins as soon as a machine of the cluster answers"
-            | "power on a machine of the cluster. Only if the cluster is destroyed: `muster founding open`, see [how long a token counts](create.md#how-long-a-token-creates-clusters)";
+            | "power on a machine of the cluster. Only if the cluster is destroyed: `muster founding open`. See [how long a token can create a cluster](create.md#how-long-a-token-creates-clusters)";
         FoundingDateUnknown "founding-date-unknown" Either:
-            "this machine's clock shows a day before the token or this version of Muster was made"
+            "this machine's clock is wrong: its date is earlier than the creation of the token or of this Muster version, so Muster cannot tell whether the token may still create a cluster"
             | "creates no cluster until the clock is right"
             | "set the clock";
         FoundingOpened "founding-opened" Muster:
             "somebody allowed one new cluster with `muster founding open`"
-            | "takes part"
+            | "takes part in creating that cluster"
             | "";
         WaitingForCertificate "waiting-for-certificate" Muster:
             r#"this machine has `role = "agent"`, and there is no cluster yet"#
             | "joins when the servers have created it"
             | "";
         ApiAnswers "api-answers" Either:
-            "a cluster answers at an address in `api.addresses`, and no machine of it answers in gossip"
+            "a Kubernetes API answers at an address in `api.addresses`, but none of its machines responds to gossip"
             | "creates no cluster; joins when a machine of that cluster answers"
             | "if that cluster is yours: compare the token and `cluster` with its machines. If not: take the address out of `api.addresses`";
         GroupHasCluster "group-has-cluster" Either:
-            "a machine that the cloud lists next to this one does not answer in gossip. It is a server of k3s, or [may be one](configuration.md#change-the-cluster-by-its-file). Or the cloud has never listed this group"
+            "another machine in this cloud group does not respond to gossip, and it is a k3s server or [may be one](configuration.md#change-the-cluster-by-its-file). Or the cloud's API has never returned the group's machines"
             | "creates no cluster; joins when a machine of that cluster answers"
             | "compare `cluster`, the token and `gossip-port` with that machine, and open TCP port 6443. To create a cluster anyway: `muster founding open`";
         ApiUnknown "api-unknown" Either:
             "an address in `api.addresses` times out or does not resolve, as with a load balancer without servers, or a firewall that drops packets"
             | "asks again every few seconds. When all machines that `founders` lists are up and know no cluster, they create one without that answer"
-            | "start the listed machines. Where `founders` lists none, and only if there is no cluster yet: write the line that `muster why` shows on every machine";
+            | "start the machines in `founders`. If it lists no addresses, and only if there is no cluster yet: add the line that `muster why` shows to the configuration of every machine";
         CertificateLost "certificate-lost" Either:
             "this machine was in a cluster, and its ledger has no record of it any more"
-            | "parks"
-            | "put the state directory back as it was last, not an older copy. Otherwise make this machine a new node: `muster reset`";
+            | "parks: changes nothing until you act or the cause is gone"
+            | "restore the latest state of the state directory, not an older copy. Otherwise rejoin as a new node: `muster reset`";
         ForeignK3s "foreign-k3s" Either:
             "k3s was installed here without Muster, and it has data: a cluster may depend on it"
             | "parks, and changes none of it"
@@ -518,7 +518,7 @@ rules! {
         UnclaimedData "unclaimed-data" Either:
             "this machine has k3s server data, and Muster has no record of its cluster"
             | "parks, and changes none of it"
-            | "a cluster may depend on the data: put the state directory back as it was last. Only if nobody needs the data any more: `muster reset`";
+            | "a cluster may depend on the data, so restore the latest state of Muster's state directory, not an older copy. Only if nobody needs the data any more: `muster reset`";
         DataNotEmpty "data-not-empty" Muster:
             "this machine could create the cluster, and it has data of another one"
             | "lets another machine create it"
@@ -530,7 +530,7 @@ rules! {
     }
     "An external database" STEPS {
         DatastoreSilent "datastore-silent" Person:
-            "the external database does not answer, or refuses this machine; `muster why` quotes it"
+            "the external database does not answer, or refuses this machine; `muster why` shows the error"
             | "waits, and changes nothing"
             | "start the database, or correct `k3s.datastore` or the password file. Muster reads the file again by itself";
         DatastoreFounder "datastore-founder" Either:
@@ -543,7 +543,7 @@ rules! {
             | "put the right database back; the servers then start by themselves";
         DatastoreRestored "datastore-restored" Either:
             "the external database was restored to an earlier state of this cluster, and k3s still has the later one in memory"
-            | "raises the database's counter of changes and restarts k3s on every server, so that no machine misses a change"
+            | "raises the database's revision counter and restarts k3s on every server, so that no watch misses a change"
             | "wait";
         DatastoreOtherToken "datastore-other-token" Either:
             "the external database holds a cluster with another token"
@@ -560,9 +560,9 @@ rules! {
             | "moves that cluster's data aside, and takes part in a new one"
             | "";
         AnnulmentRefused "annulment-refused" Person:
-            "somebody annulled a cluster that is still in use"
+            "a cluster that is still in use was replaced: it was restored from a backup on other machines, or its creation was annulled. There may be two clusters"
             | "changes nothing"
-            | "run `muster founding show` on the machines and compare the clusters";
+            | "run `muster founding show` on the machines to compare the clusters, and [keep one](recovery.md#two-clusters). After a restore, first read [what to do when the original returns](backups.md#if-the-original-returns)";
         AnnulledClusterLives "annulled-cluster-lives" Either:
             "somebody annulled the creation of a cluster, and another machine still uses that cluster"
             | "creates no cluster. A machine that never approved a cluster joins the old one"
@@ -578,7 +578,7 @@ rules! {
         AnnulmentUnproven "annulment-unproven" Either:
             "another machine reports that the cluster's creation was annulled, and this machine cannot check that"
             | "changes nothing"
-            | "only if it is true: [annul it](recovery.md#the-founder-is-gone) here as well";
+            | "only if you know that it was annulled: [annul it](recovery.md#the-founder-is-gone) here as well";
         CertificateUnproven "certificate-unproven" Muster:
             "other machines report a cluster, and this one has not confirmed it yet. A new machine listens for 3 s. One that has approved a cluster waits until `founders` machines report the same cluster"
             | "creates no cluster meanwhile"
@@ -588,9 +588,9 @@ rules! {
             | "joins neither, and creates none"
             | "run `muster founding show` on the other machines and decide which cluster stays. On each machine of the other cluster: `muster reset`";
         TwoClusters "two-clusters" Person:
-            "two clusters exist under this name and token"
+            "two clusters exist with this name and token (split brain): they were created separately, or one was restored from a backup of the other"
             | "changes nothing, in either"
-            | "run `muster founding show` on the machines and decide which cluster stays. On each machine of the other cluster: `muster reset`";
+            | "run `muster founding show` on the machines, and [choose the cluster to keep](recovery.md#two-clusters). Data that only the other one has is lost. After a restore, run `muster fold --into NODE` on each machine of the other cluster. If they were created separately, set `seeds` there to machines that you keep, and run `muster reset --give-up-cluster --yes`";
         ProvisionalDiscarded "provisional-discarded" Muster:
             "the provisional cluster of this machine was not chosen"
             | "joins the chosen one"
@@ -618,9 +618,9 @@ rules! {
             | "waits for one"
             | "start a server. Only if all are destroyed: [go back to a backup](backups.md#after-the-loss-of-every-machine); with an [external database](databases.md), start a new machine";
         ForeignData "foreign-data" Either:
-            "k3s data of a cluster that Muster has no record of"
+            "this machine has k3s data of a cluster that Muster has no record of"
             | "parks, and changes none of it"
-            | "a cluster may depend on this data: `kubectl get nodes` on its servers shows this machine's name. Only if nobody needs the data any more: `muster reset`";
+            | "a cluster may depend on this data, so check whether `kubectl get nodes` on its servers lists this machine. Only if nobody needs the data any more: `muster reset`";
         AskingMembers "asking-members" Muster:
             "this machine asks a server who the other servers are, to choose its role"
             | "continues"
@@ -650,19 +650,19 @@ rules! {
             | "starts to [gossip](create.md#large-groups), and becomes a server if it is the best candidate"
             | "";
         PlaceKept "place-kept" Muster(Healing):
-            "a server is silent and may come back, so its place is kept"
+            "a server is unreachable and may come back, so it is not replaced yet"
             | "waits. With an [external database](databases.md) it joins as an agent for now"
             | "";
         NameHeld "name-held" Either:
             "the cluster still has a Node or a member with this machine's name"
             | "a server deletes the old Node, or the password that k3s kept for the name, once the old machine is known to be gone"
-            | "if both machines exist, give this one another name. If the old one is gone and this lasts: `kubectl delete node NAME`";
+            | "if both machines exist, give this one another name. If the old one is gone and this lasts: `kubectl delete node NAME`. If the old machine had [hostPath volumes](volumes.md#hostpath-volumes), read about them first, because their pods could start here with empty directories";
         JoinsSerialised "joins-serialised" Muster:
-            "another server is joining, and etcd takes one at a time"
+            "another server is joining, and etcd adds only one member at a time"
             | "waits"
             | "";
         ServerUnproven "server-unproven" Muster:
-            "the server to join has not proved yet that it belongs to the cluster"
+            "Muster has not verified yet that the server to join belongs to this cluster"
             | "asks again"
             | "";
         WrongCa "wrong-ca" Either:
@@ -696,13 +696,13 @@ rules! {
             | "removes its etcd member, and keeps its Node. With an external database, it deletes the Node"
             | "";
         VolumesFreed "volumes-freed" Muster:
-            "a machine is gone for good, and Kubernetes keeps its pods and volumes"
+            "a machine is permanently gone, and Kubernetes still has its pods and volume attachments"
             | "frees them, so that its pods start on other machines"
             | "";
         VolumeLocal "volume-local" Either:
-            "a claim is bound to the local disk of a machine that its autoscaling group may replace"
+            "a PersistentVolumeClaim is bound to the local disk of a machine that its autoscaling group may replace"
             | "[does not let that machine go](clouds.md#local-volumes)"
-            | "move the data to the volumes of a storage driver, or mark the claim as expendable";
+            | "move the data to a volume of a CSI driver, or mark the claim as expendable";
         VolumeStranded "volume-stranded" Person:
             "the data of a local volume is missing, because its machine or its directory is gone"
             | "changes nothing"
@@ -717,7 +717,7 @@ rules! {
             | "delete the Nodes that you no longer need, or set `healing.forget-agents-s`";
         Removing "removing" Muster(Healing):
             "a server's Node is being deleted"
-            | "waits a minute for k3s. Then it removes this member if it is dead, and others if they are terminated"
+            | "gives k3s a minute to remove the etcd member. Then it removes that member itself if it is dead, and other members whose machines are terminated"
             | "if it lasts: `kubectl get node NAME -o yaml` shows the finalizers that block it";
         NoSpare "no-spare" Either:
             "a server is dead or unhealthy, and no machine can take its place"
@@ -740,7 +740,7 @@ rules! {
             | "waits"
             | "[add a machine](create.md), for example with `muster invite`";
         ServerJoining "server-joining" Muster(Healing):
-            "a new server is on its way"
+            "a new server is joining"
             | "waits for it, at most `healing.patience-s`"
             | "";
         SparePromoted "spare-promoted" Muster(Healing):
@@ -765,11 +765,11 @@ rules! {
             | "";
         OrderDone "order-done" Muster:
             "a promoted machine is now a healthy server"
-            | "removes the order from its Node"
+            | "removes the promotion order from its Node"
             | "";
         CordonLeft "cordon-left" Muster:
-            "a machine was left unschedulable when a server died"
-            | "lets pods run there again"
+            "a Node was left cordoned when a server died"
+            | "uncordons it"
             | "";
         SpareFailed "spare-failed" Either:
             "a promoted machine did not become a server in time"
@@ -788,11 +788,11 @@ rules! {
             | "restarts k3s, which renews it. An agent first waits for a server"
             | "if it lasts, check the clock, then `systemctl restart k3s`, on an agent `k3s-agent`";
         EtcdDefragmentation "etcd-defragmentation" Muster(Rollout):
-            "etcd's file has reached 80 % of its limit, and much of it is free"
+            "etcd's database file has reached 80 % of its quota, and much of it is unused space"
             | "defragments one server at a time. With three or more servers it restarts k3s for that"
             | "";
         K3sSettingsChanged "k3s-settings-changed" Either:
-            "k3s runs with older values of some settings: yours in Muster's configuration, `registries.yaml`, or your own files for k3s"
+            "k3s has not been restarted since its settings were changed in Muster's configuration, in `registries.yaml`, or in your own k3s configuration files"
             | "restarts k3s, which applies them: one server at a time, then the agents. With one or two servers it leaves that to you"
             | "with one or two servers: `systemctl restart k3s`. The API is down for a few seconds";
         Paused "paused" Muster(Unlimited):
@@ -800,20 +800,20 @@ rules! {
             | "begins no replacement, planned restart or reboot until the time is over"
             | "nothing. To end the [pause](maintenance.md#pause-the-cluster) earlier: `muster resume`";
         RebootDue "reboot-due" Either:
-            "`muster reboot` names this machine, or its system needs a reboot and `host.reboots` leaves that to Muster"
+            "`muster reboot` was run for this machine, or its operating system needs a reboot and `host.reboots` lets Muster do it"
             | "waits until all servers are healthy, no other machine reboots, and no package manager runs here"
             | "in a cluster that is meant to have one or two servers: reboot the servers yourself";
         RebootHeld "reboot-held" Either [Urgent]:
-            "a machine needs a reboot, and a pod cannot move: a disruption budget holds it, or it has no controller"
-            | "lets pods run there again, and retries after 5 minutes, later once an hour"
+            "a machine needs a reboot, and cannot be drained: a PodDisruptionBudget protects a pod, or a pod has no controller"
+            | "uncordons the node, and retries after 5 minutes, later once an hour"
             | "give the pod's workload a ready replica on another machine, or delete the pod. To reboot anyway, set `host.reboots` to `forced` on that machine";
         Rebooting "rebooting" Muster(Healing):
-            "a machine has its turn to reboot"
-            | "drains the node, and lets pods run there again when it is back. No other machine reboots meanwhile"
+            "a machine is being rebooted"
+            | "drains the node, and uncordons it when it is back. No other machine reboots meanwhile"
             | "if it lasts, start that machine";
         SecretsKeyChanging "secrets-key-changing" Muster(Rollout):
             "somebody ran `muster secrets rotate`, or set `secrets-encryption` for a running cluster"
-            | "takes k3s's three steps, and restarts one server after another after each step"
+            | "runs the three stages of k3s's key rotation, with a rolling restart of the servers after each"
             | "if it lasts, look at the server that `muster why` shows";
         SecretsKeysDiffer "secrets-keys-differ" Person:
             "servers have different keys for Secrets, so one cannot read what another writes"
@@ -825,18 +825,18 @@ rules! {
             | "if it lasts, look at the machine that `muster why` shows";
         MusterUpgradeHalted "muster-upgrade-halted" Either:
             "the new Muster exited, or did not serve within three minutes"
-            | "runs the old one again. No other machine begins"
+            | "rolls back to the old binary, and upgrades no other machine"
             | "find the cause: `journalctl -u muster`. Then `muster upgrade muster FILE` on a server";
         MusterUpgradeSkipped "muster-upgrade-skipped" Either:
-            "a package or a read-only image owns Muster here, or no file was named for this CPU architecture"
+            "Muster's binary here belongs to a package or a read-only image, or the upgrade has no binary for this CPU architecture"
             | "leaves the binary as it is"
-            | "upgrade this machine as you installed it";
+            | "upgrade Muster on this machine the way you installed it, for example with the package manager or a new image";
         Draining "draining" Muster(Healing):
-            "pods are moved away from a machine that changes its role"
+            "a node is being drained before its role changes"
             | "waits, at most `healing.drain-s`"
             | "";
         HealWaitsForLearner "heal-waits-for-learner" Muster(Healing):
-            "a new server is copying the database"
+            "a new server is still an etcd learner, and is copying the database"
             | "changes nothing else meanwhile"
             | "if it lasts for ten minutes, run `muster why` on that machine";
         ServersSurplus "servers-surplus" Muster(Healing):
@@ -845,14 +845,14 @@ rules! {
             | "";
         SurplusDemoted "surplus-demoted" Muster(Healing):
             "the cluster has had more servers than `servers` for 30 s"
-            | "makes the least fit server an agent. Its pods keep running"
+            | "demotes the least suitable server to an agent. Its pods keep running"
             | "";
         MembersDiffer "members-differ" Muster:
             "a live server is missing in this server's member list"
-            | "looks again"
+            | "checks again"
             | "";
         MembersSplit "members-split" Person:
-            "a live server has voted for 30 s without being in this server's member list: there may be two clusters under one certificate"
+            "for 30 s, a live server has reported that it is a voting etcd member, but it is not in this server's member list: the cluster may have split in two"
             | "reports `degraded`; removes, promotes and restarts nothing"
             | "run `muster status` on both sides and choose the one that stays. On each machine of the other side: `muster fold --into NODE`, which first shows what would be lost";
         MembersSplitTold "members-split-told" Person:
@@ -864,15 +864,15 @@ rules! {
             | "after 60 s uses another server; pods keep running"
             | "nothing";
         NoProgress "no-progress" Person:
-            "a wait that should finish by itself has outlasted its limit (10 minutes for most, 6 hours for downloads and changes that take turns), or the machine has moved its data aside three times without becoming Ready"
+            "a step that should finish by itself has timed out (after 10 minutes for most steps, or 6 hours for downloads and rolling changes), or the machine has moved its data aside three times without becoming Ready"
             | "keeps trying; between attempts to join it pauses for up to 10 minutes"
             | "fix the cause that `muster why` quotes. `muster log -v` and `journalctl -u k3s` have more";
         K3sStopped "k3s-stopped" Person:
-            "somebody stopped k3s on this machine, or on the one that is named"
+            "k3s was stopped by hand, on this machine or on the one in the message"
             | "leaves it stopped until it is started or the machine reboots. No server is replaced for this"
             | "when you are done: `systemctl start k3s`, on an agent `k3s-agent`";
         DataReplaced "data-replaced" Person:
-            "k3s's data directory was replaced or deleted while k3s ran. k3s writes to files that are gone at its next start"
+            "k3s's data directory was replaced or deleted while k3s was running. k3s still writes to the old files, and loses them when it restarts"
             | "plans no restart and no reboot here"
             | "do not restart k3s. Run `muster backup now`, then [save the data](maintenance.md#stop-k3s-for-maintenance)";
         MountMissing "mount-missing" Either:
@@ -880,7 +880,7 @@ rules! {
             | "waits, and starts k3s when it is there. For a disk that has never held the data, it waits for two minutes"
             | "mount it. If it is gone for good, see [a disk that mounts late](operations.md#a-disk-that-mounts-late)";
         DataMissing "data-missing" Either:
-            "this server's data is not on its disk, and no other server serves"
+            "this server's data is missing from its disk, and no other server is healthy"
             | "waits for the data, or for a server"
             | "mount the disk, or start another server";
         FilesDamaged "files-damaged" Either:
@@ -889,30 +889,30 @@ rules! {
             | "if it lasts, do what `muster why` says";
         DataDamaged "data-damaged" Either:
             "this server's etcd data is [damaged](recovery.md#a-damaged-machine)"
-            | "rejoins empty, if the other servers have a quorum"
-            | "without one, run the command that `muster why` shows";
+            | "rejoins with an empty database, if the other servers have a quorum"
+            | "if the other servers have no quorum, run the command that `muster why` shows";
         K3sHangs "k3s-hangs" Either:
             "k3s has not answered for two minutes"
             | "restarts it"
             | "if it lasts, read `journalctl -u k3s -u k3s-agent`";
         ServerUseless "server-useless" Either:
-            "this server has not served for `healing.grace-s`, and its etcd does not vote"
+            "this server has been unhealthy for `healing.grace-s`, and its etcd member is not part of the quorum"
             | "keeps its data and its etcd membership until a spare can replace it"
             | "check the disk, and TCP 2379 and 2380 between the servers. Only if those work: `muster reset`";
         TaintWeakened "taint-weakened" Either:
-            "a configured taint would evict or strand pods on this machine"
-            | "gives the taint a [weaker effect](node-pools.md#taints-and-running-pods), and completes it when that is safe"
+            "a configured taint would evict pods from this machine, or leave them with no node to run on"
+            | "gives the taint a [weaker effect](node-pools.md#taints-and-running-pods), and applies the configured effect once that is safe"
             | "drain the node, or give the pods a toleration";
         NodeNotUpdated "node-not-updated" Either:
             "a Node lacks a label or taint of its [pool](node-pools.md), or a server cannot change it"
-            | "the healer sets labels and taints from its own settings, and tries again"
+            | "one server sets labels and taints from its own settings, and keeps trying"
             | "run `muster why` on the servers. If only this machine's file has the label or taint, set it with `muster config set`";
         PoolUnknown "pool-unknown" Either [Alert]:
-            "this machine names a [pool](node-pools.md) that the cluster does not have"
+            "this machine's `pool` is not one of the cluster's [node pools](node-pools.md)"
             | "keeps pods off a new Node, and removes the pool's labels and taints from an existing one"
             | "correct `pool` on this machine, or create the pool";
         DiskFailing "disk-failing" Person:
-            "this machine was damaged twice in a week, or its disk is read-only"
+            "files on this machine were corrupted twice in a week, or its disk is read-only"
             | "does not choose it as a server"
             | "replace the disk. Then: `muster retry --forget-repairs`";
         Rejoining "rejoining" Muster:
@@ -921,10 +921,10 @@ rules! {
             | "";
         RemovalUnverified "removal-unverified" Either:
             "the cluster may have removed this machine while it was offline, and no server can be asked"
-            | "waits for a server that serves"
+            | "waits for a healthy server"
             | "start another server. After all servers were powered off, `muster why` shows the one that has the data";
         QuorumLost "quorum-lost" Person:
-            "too few servers are alive, so nothing can be changed in the cluster. The missing ones are named"
+            "etcd has lost its quorum because too few servers are running, so the API rejects all changes. `muster why` lists the missing servers"
             | "changes nothing; running pods keep running"
             | "start the missing servers. Only if they are destroyed: `muster recover` on a remaining server";
         Leaving "leaving" Muster(Healing):
@@ -932,7 +932,7 @@ rules! {
             | "drains the node, leaves, then stops k3s. An agent that reaches no server skips the first step after 30 s"
             | "";
         LeavingWaits "leaving-waits" Muster(Rollout):
-            "this machine will leave, and must wait: its successor does not vote yet, another server is leaving, its pods are still moving, its own k3s is starting, or a cloud's notice is less than 12 s old"
+            "this machine cannot leave yet: its replacement is not a voting etcd member yet, another server is leaving, the drain has not finished, its own k3s is starting, or the cloud's termination notice is less than 12 s old"
             | "waits"
             | "";
         FinalBackup "final-backup" Muster:
@@ -952,12 +952,12 @@ rules! {
             | "prepares the host and fetches k3s. It joins when the group puts it in service"
             | "";
         GroupWaits "group-waits" Either(Healing):
-            "this machine is Ready, but has not [arrived](clouds.md#arrived-and-may-go)"
-            | "leaves its launch hook open, so a refresh does not continue"
+            "this machine is Ready, but does not yet meet [the conditions for reporting that to its autoscaling group](clouds.md#arrived-and-may-go)"
+            | "does not complete its launch lifecycle hook, so an instance refresh does not continue"
             | "if it cannot be a server, fix the image or the machine type. For workers, set `role = \"agent\"`";
         GroupUnanswered "group-unanswered" Either:
             "this machine cannot read or complete its group's lifecycle hooks, or approve Azure's notice"
-            | "retries, and still leaves at a notice or a shutdown"
+            | "retries. The machine still leaves the cluster on a termination notice or a shutdown"
             | "add the [permission](discovery.md#least-privilege) that the message names";
         NodeDeleted "node-deleted" Muster:
             "somebody deleted this machine's Node while k3s runs"
@@ -968,13 +968,13 @@ rules! {
             | "keeps the file, and changes nothing that depends on it"
             | "put a good copy back, or follow the steps that `muster why` shows";
         RequestUnreadable "request-unreadable" Either:
-            "a request of `muster leave`, `founding annul`, `recover` or `fold` is damaged, or a newer version wrote it"
+            "the request file of `muster leave`, `founding annul`, `recover` or `fold` is damaged, or a newer version wrote it"
             | "a member keeps running; a machine that has left stays out"
             | "run the command again";
         LeaveRefused "leave-refused" Either [Urgent]:
-            "leaving would lose the quorum or the only key to some Secrets, a disruption budget holds a pod, no successor votes, or a local volume would be lost"
+            "this machine cannot leave safely: the cluster would lose its quorum, a local volume, or the only key to some Secrets; a PodDisruptionBudget blocks the drain; or no replacement has become a voting etcd member"
             | "stays, and tries again. A machine that is being terminated stays only [while it has time](clouds.md#pods-and-their-budgets)"
-            | "start another server, run `muster secrets repair`, or free the pod. `--ignore-budgets` deletes the pod; `muster leave --cancel` cancels the request";
+            | "`muster why` shows the cause. Depending on it, start another server, run `muster secrets repair`, or let the pod be evicted. `--ignore-budgets` deletes the pod; `muster leave --cancel` cancels the request";
         MachineRemoved "machine-removed" Muster(Unlimited):
             "`muster remove` has revoked this machine's identity"
             | "leaves the cluster, and stays out. The others give it no token, backup, setting or file"
@@ -996,25 +996,25 @@ rules! {
             | "tries again"
             | "";
         FailoverFailed "failover-failed" Muster:
-            "Muster could not take traffic away from a dead machine early"
+            "the fast failover could not remove a dead machine's pods from their Services"
             | "retries. Kubernetes does it after about a minute"
             | "";
         AddOnUnchanged "add-on-unchanged" Either:
-            "the API has refused a change of CoreDNS or Traefik"
+            "the API server has rejected Muster's change to CoreDNS or Traefik"
             | "retries"
-            | "allow it, or set `healing.spread-add-ons` to `off`";
+            | "allow the change, for example in your admission policy, or set `healing.spread-add-ons` to `off`";
         OrdersUnprotected "orders-unprotected" Either:
             "the admission policy `muster-node-protection` is not in force, so [orders on Nodes](security.md#orders-on-nodes) are ignored"
             | "a server writes the policy, and removes earlier orders"
             | "run `muster why` on a server. It needs Muster 0.8.0, k3s v1.30, and the admission plugin ValidatingAdmissionPolicy";
         RemedyFailed "remedy-failed" Muster:
             "a repair failed, or is no longer safe"
-            | "looks again"
+            | "checks the cluster again"
             | "";
     }
     "Adoption" STEPS {
         AdoptionWatching "adoption-watching" Either:
-            "another tool installed k3s here, or on the server that is named, and Muster has not taken it over"
+            "another tool installed k3s here, or on the server in the message, and Muster has not taken it over"
             | "makes backups and reports. It heals nothing, and new machines wait"
             | "invite every machine, then run `muster adopt --take-over` on a server";
         Adopting "adopting" Muster(Rollout):
@@ -1023,11 +1023,11 @@ rules! {
             | "nothing";
         AdoptionBlocked "adoption-blocked" Person [Urgent]:
             "k3s would not run as before with Muster's unit and settings"
-            | "keeps watching. If this is a server, the machines that are left wait"
+            | "only monitors this machine. If it is a server, the takeover of the remaining machines waits"
             | "see [adopt.md](adopt.md#if-a-machine-is-not-taken-over)";
         AdoptionFailed "adoption-failed" Person [Urgent]:
-            "k3s did not work after it was taken over, or its move from sqlite broke off"
-            | "has put the old files back. If this is a server, the machines that are left wait"
+            "k3s did not work after it was taken over, or its migration from SQLite was interrupted"
+            | "has restored the old files. If this is a server, the takeover of the remaining machines waits"
             | "remove the cause, and run the command that `muster why` shows";
         GateWatchedEmpty "gate-watched-empty" Person:
             "a server that Muster only watches has no data, and k3s might create a new cluster"
@@ -1064,13 +1064,13 @@ rules! {
             | "creates no cluster"
             | "write the line that `muster why` shows into Muster's settings, on every machine";
         K3sConfigUnsettled "k3s-config-unsettled" Either:
-            "your own files for k3s name a datastore or another cluster's server, or have flags in a place where Muster cannot keep them"
+            "your own k3s configuration files set a datastore or another cluster's server, or have flags in a place where Muster cannot preserve them"
             | "creates no cluster; joins an existing one"
             | "take the steps that `muster why` shows, on every machine";
         K3sFileOverrides "k3s-file-overrides" Person:
             "a file in `config.yaml.d` replaces one of Muster's settings, or its list of `tls-san` or `disable`"
             | "k3s runs with the file's value"
-            | "write `+` after the key of a list. Otherwise remove the value that you do not mean";
+            | "to append to a list, write `+` after its key, as in `tls-san+`. Otherwise remove the value that you do not want";
         K3sChangeHeld "k3s-change-held" Person:
             "a flag of k3s was changed that [needs more than a restart](configuration.md#changing-a-flag-of-k3s)"
             | "keeps the old value"
@@ -1081,7 +1081,7 @@ rules! {
             | "undo the change before k3s restarts, or follow the steps that `muster why` shows";
         K3sFileUnreadable "k3s-file-unreadable" Person:
             "one of your files for k3s is not valid YAML, or cannot be read. `muster why` names the file and the line"
-            | "does not restart k3s into it; k3s keeps its settings"
+            | "does not restart k3s, which keeps running with its current settings"
             | "correct the file before k3s restarts. `muster config check` tests it";
         K3sTokenRotated "k3s-token-rotated" Either [Alert]:
             "`k3s token rotate` changed the servers' token, and Muster has the old one. k3s runs until its next start, and then fails"
@@ -1092,11 +1092,11 @@ rules! {
             | "keeps running. A CA that the old one has signed needs no action"
             | "do not restart k3s or a server. Put the old CA back, as `muster why` says";
         PodsByOtherInterface "pods-by-other-interface" Muster(Unlimited):
-            "pods reach each other over another network interface than the one with the node's address. Clusters that began with the first version do that"
+            "pod traffic uses another network interface than the one with the node's address, because an early version of Muster created the cluster"
             | "keeps running; new machines do the same"
             | "nothing, unless you want to [change it](upgrades.md#upgrade-muster)";
         K3sServiceForeign "k3s-service-foreign" Person:
-            "another tool, such as k3s's installer, has put a k3s service on this member. It is either of the other role, or it replaced Muster's and had flags"
+            "another tool, such as k3s's install script, has installed a k3s service on this member. It is either for the other role (server or agent), or it has replaced Muster's service and has flags of its own"
             | "leaves a service of the other role alone and ignores it; writes its own service again and keeps a copy of the other"
             | "run the command that `muster why` shows. To upgrade k3s: `muster upgrade k3s`";
         K3sVariableIgnored "k3s-variable-ignored" Either:
@@ -1110,7 +1110,7 @@ rules! {
             | "changes nothing; the request expires after 5 minutes"
             | "`muster why` shows the cause";
         RecoveryWaitsForGossip "recovery-waits-for-gossip" Muster:
-            "Muster has just started, and does not know yet who is silent"
+            "Muster has just started, and does not know yet which servers are unreachable"
             | "continues after 15 s"
             | "";
         Recovering "recovering" Muster(Rollout):
@@ -1122,7 +1122,7 @@ rules! {
             | "waits until that machine has moved its data aside, or is off"
             | "run `muster why` on that machine. If it keeps its old data, power it off";
         RecoveryResetFailed "recovery-reset-failed" Muster:
-            "k3s could not make this server the only member; `muster why` quotes it"
+            "k3s could not reset etcd to this one member; `muster why` shows the error"
             | "tries again every 30 s"
             | "if it lasts, read `recovery-N-M.log` in `/var/lib/muster`";
         RecoveryNotAlone "recovery-not-alone" Muster:
@@ -1130,7 +1130,7 @@ rules! {
             | "tries again, at most three times"
             | "if it lasts, read `recovery-N-M.log` in `/var/lib/muster`. No data was deleted";
         Recovered "recovered" Muster:
-            "this server is the only member, and serves"
+            "the recovery has finished: this server is the only etcd member, and is healthy"
             | "the other machines join one at a time"
             | "nothing. Delete the Nodes of machines that never return: `kubectl delete node NAME`";
         RecoveryHeard "recovery-heard" Muster:
@@ -1150,20 +1150,20 @@ rules! {
             | "keeps serving, and changes nothing"
             | "choose one. `muster why` shows the command for each";
         ClusterKept "cluster-kept" Either:
-            "somebody decided that this cluster stays, and not the recovered one"
+            "an operator has chosen to keep this cluster instead of the recovered one"
             | "ignores that recovery"
-            | "run `muster fold --into NODE` on the machines of the other cluster, with a server of this one";
+            | "run `muster fold --into NODE` on the machines of the other cluster, where NODE is a server of this one";
         ServersRenumbered "servers-renumbered" Either:
             "most servers have new IP addresses, and etcd still expects the old ones"
             | "waits"
             | "give them their old addresses back. Or run the `muster recover` that `muster why` shows, on the server with the newest data";
         RecoveryRolledBack "recovery-rolled-back" Either:
-            "this server recovered the cluster once, and its disk is older than that"
-            | "parks"
+            "this server once recovered the cluster, and its disk was since restored to a state from before that recovery"
+            | "parks: changes nothing until you act or the cause is gone"
             | "`muster reset`";
         TwoRecoveries "two-recoveries" Person:
-            "two servers recovered the cluster separately, and both serve"
-            | "parks"
+            "two servers recovered the cluster separately, and both are running (split brain)"
+            | "parks: changes nothing until you act or the cause is gone"
             | "choose one, and run `muster fold --into NODE` on the machines of the other";
         FoldAsks "fold-asks" Muster:
             "this machine was told to move to another cluster, and asks a server there"
@@ -1172,9 +1172,9 @@ rules! {
         Folding "folding" Either:
             "this machine moves to the other cluster"
             | "moves its data aside, and joins through the server that was named"
-            | "if that server does not serve, start it, or name another one with `muster fold --into`";
+            | "if that server is down, start it, or choose another one with `muster fold --into`";
         FoldRefused "fold-refused" Either:
-            "`muster fold` was not carried out: the other server does not answer or serve, has another certificate, or is already in the same cluster"
+            "`muster fold` was not carried out: the other server is unreachable or unhealthy, has another birth certificate, or is already in the same cluster"
             | "changes nothing; the request expires after 5 minutes"
             | "`muster why` shows the cause";
     }
@@ -1202,7 +1202,7 @@ rules! {
         GateTokenMissing "gate-token-missing" Muster:
             "k3s's token is missing or cannot be read, and k3s might run alone";
         GateTokenNotPinned "gate-token-not-pinned" Muster:
-            "k3s's token does not name the cluster's CA, or names another";
+            "k3s's token does not contain the hash of this cluster's CA";
         GateNoWord "gate-no-word" Muster:
             "Muster has not decided yet whether this machine creates or joins a cluster. Or the disk is a copy, or its data is being moved aside";
         GateLedgerUnreadable "gate-ledger-unreadable" Muster:
@@ -1226,7 +1226,7 @@ rules! {
         GateNoServer "gate-no-server" Muster:
             "this machine has no data and no server to join: k3s would run alone";
         GateNotArmed "gate-not-armed" Muster:
-            "this machine should create the cluster, and k3s's `config.yaml` does not say so";
+            "this machine should create the cluster, but k3s's `config.yaml` is not set up for that";
         GateSqlite "gate-sqlite" Muster:
             "k3s has a single-server database (SQLite) here";
         GateTombstone "gate-tombstone" Muster:
@@ -1234,7 +1234,7 @@ rules! {
     }
     "What k3s says" ERROR {
         K3sAnotherLearner "k3s-another-learner" Muster:
-            "another server is joining, and etcd takes one at a time"
+            "another server is joining, and etcd adds only one member at a time"
             | "nothing: k3s tries again by itself";
         K3sEtcdUnhealthy "k3s-etcd-unhealthy" Muster:
             "a server was just added to etcd, or one is down"
@@ -1259,7 +1259,7 @@ rules! {
             | "check that no two machines have this address. If the other machine is gone: `kubectl delete node NAME`, with its name";
         K3sMembersDiffer "k3s-members-differ" Either:
             "this server's database and the cluster disagree on who the members are"
-            | "only while the other servers have a quorum without this one: `muster reset`";
+            | "only if the other servers have a quorum without this one: `muster reset`";
         K3sMemberAddTimeout "k3s-member-add-timeout" Muster:
             "etcd's leader is slow, or only just enough servers are alive"
             | "nothing: k3s tries again by itself";
@@ -1276,7 +1276,7 @@ rules! {
             "the server to join is still starting"
             | "nothing: k3s tries again by itself";
         K3sFatal "k3s-fatal" Person:
-            "k3s ended with an error"
+            "k3s exited with an error"
             | "read `journalctl -u k3s`, on an agent `-u k3s-agent`. systemd starts k3s again every five seconds";
         K3sExits "k3s-exits" Person:
             "k3s keeps exiting"
@@ -1351,7 +1351,7 @@ rules! {
             "k3s does not start: `k3s.agent-config` has a key that only servers know"
             | "remove the key";
         K3sComponentArgument "k3s-component-argument" Person:
-            "a part of k3s refuses an argument from the configuration"
+            "a component of k3s, such as the kubelet, rejects an argument from the configuration"
             | "correct the argument under `k3s.server-config` or `k3s.agent-config`; k3s then starts by itself";
         K3sNoexec "k3s-noexec" Person:
             "k3s cannot run the binaries in its data directory: the file system is probably mounted with `noexec`"
@@ -1369,10 +1369,10 @@ rules! {
             "the kubelet exits, because this container may not read the kernel's log or set its sysctls"
             | "write `kubelet-arg+: [feature-gates=KubeletInUserNamespace=true]` into `/etc/rancher/k3s/config.yaml.d/container.yaml`, or use a privileged container. `muster plan` lists the sysctls for the machine outside";
         K3sIptables "k3s-iptables" Person:
-            "k3s ended because iptables does not work with this kernel"
+            "k3s exited because iptables does not work with this kernel"
             | "install the kernel's extra modules. If the error names `nf_tables`, you can instead switch to `iptables-legacy`. On Debian and Ubuntu: `update-alternatives --set iptables /usr/sbin/iptables-legacy`, and the same for `ip6tables`";
         K3sProxy "k3s-proxy" Person:
-            "k3s reaches the etcd of the other servers by a proxy, which refuses that"
+            "k3s connects to etcd on the other servers through an HTTP proxy, which refuses the connection"
             | "on every machine, add the network of the nodes, such as `10.0.0.0/24`, to `NO_PROXY` where `HTTPS_PROXY` is set: in `/etc/default/k3s`, or in the environment of all services. Then run `systemctl restart k3s` there";
         K3sCgroups "k3s-cgroups" Person:
             "the kernel does not give k3s a cgroup controller that it needs"
@@ -1402,7 +1402,7 @@ rules! {
             "another process uses a port that k3s needs"
             | "`ss -ltnp` shows the process. If it is a k3s, do not stop it: a cluster may depend on it. Move any other process to another port; k3s then starts by itself";
         K3sEtcdLogBehind "k3s-etcd-log-behind" Either:
-            "this server's etcd log lacks entries that it has confirmed: its data was put back to an earlier state"
+            "this server's etcd log lacks entries that it had acknowledged, because its data was restored to an earlier state"
             | "keep the other servers running: the machine then rejoins with an empty database";
         K3sContainerdTemplate "k3s-containerd-template" Person:
             "the template for containerd's configuration does not fit this release of k3s"
@@ -1417,7 +1417,7 @@ rules! {
             | "keeps its Node, and reports this for a day"
             | "start it. Only if it is destroyed: `muster recover --destroyed NAME --yes` on a server, which [lets its pods start elsewhere](recovery.md#programs-of-a-dead-machine)";
         VolumesHeld "volumes-held" Either:
-            "a silent server was replaced, and its pods still have volumes"
+            "an unreachable server was replaced, and its pods still have volumes attached"
             | "keeps its Node, because the machine may still write to them"
             | "start it. Only if it is destroyed: `muster recover --destroyed NAME --yes` on a server";
         NodeNotReady "node-not-ready" Either:
@@ -1429,11 +1429,11 @@ rules! {
             | "sends connections to the other servers"
             | "if it lasts, run `muster why` on that machine";
         MachineWaits "machine-waits" Either:
-            "another machine does not serve; its rule is named"
+            "another machine is not healthy; the message includes the rule that it reports"
             | "what that rule says"
             | "run `muster why` on that machine";
         FloatingAddressFree "floating-address-free" Muster:
-            "no server holds the [address of the API](api-address.md)"
+            "no server holds the API's [floating address](api-address.md) (virtual IP)"
             | "a server takes it within seconds"
             | "if it lasts, run `muster why` on the servers";
         ServersEven "servers-even" Either:
@@ -1447,11 +1447,11 @@ rules! {
         BackupMissing "backup-missing" Either:
             "there is no [backup](backups.md)"
             | "tries again every 5 minutes"
-            | "run `muster backup now` on a server: it names the cause";
+            | "run `muster backup now` on a server, which reports the cause";
         BackupLate "backup-late" Either:
             "the newest backup is older than three times `backup.every-min`"
             | "tries again every 5 minutes"
-            | "run `muster backup now` on a server: it names the cause";
+            | "run `muster backup now` on a server, which reports the cause";
         BackupOnOneMachine "backup-on-one-machine" Either:
             "only one machine has the newest backup"
             | "tries again every 5 minutes"
@@ -1465,19 +1465,19 @@ rules! {
             | "nothing: only the database's own tools can make one"
             | "back the database up, and end that job with `muster backup note`. If its provider makes backups: set `k3s.datastore.backup-within-h = 0`";
         EtcdFull "etcd-full" Either:
-            "the database of etcd has reached its limit, 2 GiB by default: nothing can be changed in the cluster"
+            "etcd's database has reached its quota, 2 GiB by default, so the API rejects all writes"
             | "compacts etcd, defragments one server at a time, and clears the alarm"
             | "if the data itself is too large, delete objects or [raise the limit](#a-full-database)";
         EtcdNearlyFull "etcd-nearly-full" Either:
-            "the database of etcd has reached 80 % of its limit"
+            "etcd's database has reached 80 % of its quota"
             | "compacts etcd, and defragments one server at a time"
             | "if the data itself is too large, delete objects or [raise the limit](#a-full-database)";
         EtcdDamaged "etcd-damaged" Either:
             "etcd reports damaged data on one server"
             | "keeps everything as it is"
-            | "while all other servers are healthy, go to the server that is named, and to no other, and run `muster reset`";
+            | "only while all other servers are healthy, run `muster reset` on the server in the message. Do not run it on any other";
         EtcdDiskSlow "etcd-disk-slow" Either:
-            "one in 100 writes of etcd takes longer than `host.max-fsync-ms`"
+            "the 99th percentile of etcd's disk write latency is above `host.max-fsync-ms`"
             | "reports it"
             | "move `/var/lib/rancher` to a faster disk";
         CertificateEnds "certificate-ends" Either:
@@ -1493,7 +1493,7 @@ rules! {
             | "nothing: Kubernetes starts them"
             | "`kubectl -n kube-system describe`, with the name that `muster health --all` gives";
         KubernetesIdle "kubernetes-idle" Either:
-            "the scheduler or the controllers of Kubernetes have stopped working"
+            "kube-scheduler or kube-controller-manager has stopped working"
             | "nothing"
             | "`kubectl -n kube-system delete lease NAME`, with the name that `muster why` gives. That is safe: a server that works takes the lease again. If none does, restart k3s on the servers, one after the other";
         K3sVersionsApart "k3s-versions-apart" Either:
@@ -1503,7 +1503,7 @@ rules! {
     }
     "What stops nothing" STEPS {
         TaskFailed "task-failed" Person:
-            "a background task of Muster ended with an error in the program"
+            "a background task of Muster has crashed because of a bug"
             | "starts healing, backups and gossip again, and reports it for a day"
             | "report the bug, with `journalctl -u muster`. Then run `systemctl restart muster`";
         DecisionLogUnwritable "decision-log-unwritable" Either [Alert]:
@@ -1519,7 +1519,7 @@ rules! {
             | "keeps running, and checks again every 10 minutes"
             | "put the release into one of the sources, on the servers and in your image";
         ApiCertificateLarge "api-certificate-large" Either:
-            "the API's certificate names hundreds of former servers. Clients refuse it when it grows too large"
+            "the API's certificate has SANs for hundreds of former servers. Clients reject it when it grows too large"
             | "reports it"
             | "[replace the API's certificate](ageing.md#replace-the-apis-certificate)";
         UpgradePlans "upgrade-plans" Either:
@@ -1527,9 +1527,9 @@ rules! {
             | "reports it"
             | "delete them. If Rancher writes them, switch off its version management for this cluster";
         OutOfMemory "out-of-memory" Either:
-            "in the last day, the kernel ended a process or k3s died because [memory](host.md#memory) ran out"
+            "in the last day, a process was OOM-killed or k3s died because [memory](host.md#memory) ran out"
             | "reports it"
-            | "give pods a memory limit, or use a larger machine. `muster doctor` says if k3s has no reserve";
+            | "give pods a memory limit, or use a larger machine. `muster doctor` shows whether memory is reserved for k3s";
         SeedsGone "seeds-gone" Either [Alert]:
             "no machine has had the address of a listed founder or seed for an hour, and no other discovery is set. A new machine with this configuration cannot find the cluster"
             | "keeps running: members remember each other"
@@ -1539,19 +1539,19 @@ rules! {
             | "keeps running"
             | "`muster discarded` lists the data. `muster discarded --remove --yes` deletes all but the newest";
         FloatingAddressTaken "floating-address-taken" Either [Alert]:
-            "another machine has the [address of the API](api-address.md); `muster why` names its hardware address"
+            "another machine already uses the API's [floating address](api-address.md); `muster why` shows its MAC address"
             | "keeps checking, and takes the address when it is free"
             | "if that is a server whose Muster is stopped, start Muster there. Otherwise take the address from that machine, or set another one with `muster config set`";
         FloatingAddressOutside "floating-address-outside" Person:
-            "the [address of the API](api-address.md) is in none of this machine's networks"
+            "the API's [floating address](api-address.md) is in none of this machine's subnets"
             | "keeps running, and holds the address"
             | "set a free address in the machines' network. If your router does deliver this one, add its URL to `api.addresses`";
         FloatingAddressUnreachable "floating-address-unreachable" Person [Alert]:
-            "the [address of the API](api-address.md#managed-networks) has a holder, but other machines cannot connect to it"
+            "a node holds the API's [floating address](api-address.md#managed-networks), but other machines cannot connect to it"
             | "has tried the other servers, and tries them again at growing intervals"
             | "allow the address on every server's port, in the hypervisor and in the switch";
         FloatingAddressFailed "floating-address-failed" Either [Alert]:
-            "this server cannot take the [address of the API](api-address.md); `muster why` shows the cause"
+            "this server cannot take the API's [floating address](api-address.md); `muster why` shows the cause"
             | "keeps running; another server may hold the address"
             | "use an address in the network of the nodes. If the unit is from another version: `muster up`";
         BalancerPortTaken "balancer-port-taken" Either [Alert]:
@@ -1559,7 +1559,7 @@ rules! {
             | "tries again every second. Until then this machine does not forward to the API"
             | "`ss -ltnp` shows the process. If it is a k3s, do not stop it: a cluster may depend on it. Move any other process to another port";
         BalancerFileKept "balancer-file-kept" Either [Alert]:
-            "the configuration of HAProxy or Keepalived on a [balancer](api-address.md) was written by somebody else and serves something"
+            "HAProxy or Keepalived on a [balancer](api-address.md) has a configuration that Muster did not write, and that is in use for another service"
             | "leaves it alone"
             | r#"move what it serves to another machine, and remove the file. Or set `balancer.engine = "muster"`, and stop that program"#;
         BalancerProgramFailed "balancer-program-failed" Either [Alert]:
@@ -1577,26 +1577,26 @@ rules! {
         BackupNotStored "backup-not-stored" Either [Alert]:
             "the [bucket](backups.md#a-store) refuses backups, or lacks the newest one; `muster why` quotes the bucket's answer"
             | "tries again every 5 minutes; other machines have copies"
-            | "`muster backup check` names what the bucket or the credentials lack";
+            | "`muster backup check` reports what is wrong with the bucket or the credentials";
         StoreLimited "store-limited" Either [Alert]:
             "the [bucket](backups.md#check-the-store) takes backups, but lacks something that a restore needs"
             | "checks it again within 5 minutes"
-            | "`muster backup check` names what the bucket or the credentials lack";
+            | "`muster backup check` reports what is wrong with the bucket or the credentials";
         StoreShared "store-shared" Person:
             "this cluster's folder in the [bucket](backups.md#who-owns-a-folder) belongs to another cluster with the same name and token"
             | "writes no heartbeat there. A restored copy stores no backups there, either"
             | "set another folder in `backup.bucket`. Only if the other cluster is destroyed: delete the object `alive` in the folder";
         StoreMoved "store-moved" Either:
-            "the cluster [stores its backups](backups.md#move-the-store) in another place than this server's files name"
-            | "records the move in the old place, so that new machines restore nothing from there"
-            | "put the new place into the configuration of new machines";
+            "the cluster [stores its backups](backups.md#move-the-store) in another location than the one in this server's configuration files"
+            | "records the move in the old location, so that new machines do not restore an outdated backup from there"
+            | "put the new location into the configuration of new machines";
         StoreWriteOnly "store-write-only" Either:
             "the credentials may not read or list the [bucket](backups.md#check-the-store), so a restore with them would fail"
             | "stores backups, and checks the bucket again after a day"
             | "keep other credentials for a restore outside the cluster";
         InstanceUnknown "instance-unknown" Either:
-            "this server cannot name its instance in the [heartbeat](backups.md#without-a-person), so no cloud can confirm its termination"
-            | "asks the metadata service again. Until it answers, a lost quorum or cluster waits for you"
+            "this server cannot put its instance ID into the [heartbeat](backups.md#without-a-person), so the cloud cannot be asked whether it was terminated"
+            | "asks the metadata service again. Until it answers, a lost quorum or cluster is not recovered automatically"
             | "fix the cause that `muster why` shows";
         DrillFailed "drill-failed" Either [Alert]:
             "a backup could not be restored in a [test](backups.md#drills)"

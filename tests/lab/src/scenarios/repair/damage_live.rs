@@ -100,7 +100,7 @@ fn ends_pods(ctx: &mut Context) -> Result<()> {
     let is_in_place = || host.read(CONTAINERD_DATABASE).as_deref() == Some(b"damaged");
     ctx.until("Muster names a process that it could not end", 60, || {
         ensure!(is_in_place(), "containerd's files moved while containers ran");
-        Ok(host.status_text().filter(|status| status.contains("of a pod has not ended")))
+        Ok(host.status_text().filter(|status| status.contains("of a pod has not exited")))
     })?;
     host.unlink(HELPER_FAILS);
     host.shell("systemctl daemon-reload")?;

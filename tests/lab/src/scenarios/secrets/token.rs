@@ -191,7 +191,7 @@ fn by_command(ctx: &mut Context) -> Result<()> {
         .then_some(()))
     })?;
     let done = server.inside(&["muster", "token", "rotate", "--leaked"], Duration::from_secs(150))?;
-    ensure!(done.success() && done.stderr.contains("still opens"), "{}", done.stderr);
+    ensure!(done.success() && done.stderr.contains("still gives access"), "{}", done.stderr);
     ctx.fact("said_after_a_leak", &*done.stderr);
     let has = |host: &Host| host.shell("muster token show").is_ok_and(|said| said == done.stdout);
     ctx.until("the others have the newest token", 90, || Ok(rest.iter().all(has).then_some(())))?;

@@ -242,7 +242,7 @@ fn stops_in_the_rehearsal(ctx: &mut Context, server: &Host) -> Result<()> {
     }
     let bad = upgrade::put_relabelled(server, &ctx.binaries.version, false)?;
     let said = muster(ctx, server, "bad_release_seconds", &format!("upgrade k3s {bad}"), false)?;
-    ensure!(quotes(&said, if server.real { "k3s has ended" } else { "did not answer" }), "{said}");
+    ensure!(quotes(&said, if server.real { "k3s has exited" } else { "did not answer" }), "{said}");
     // The upgrade waits, because the other servers lack this release.
     let good = upgrade::put_relabelled(server, &ctx.binaries.version, true)?;
     let said = muster(ctx, server, "good_release_seconds", &format!("upgrade k3s {good}"), true)?;

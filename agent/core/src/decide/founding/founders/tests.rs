@@ -83,7 +83,7 @@ fn a_group_that_was_too_large_founds_with_the_line_that_it_is_told() {
     }
     let (rule, detail, line) = first_why(few, &before);
     assert_eq!((rule.as_str(), line), ("waiting-for-founders", next));
-    assert!(detail.ends_with("node2 heard of more machines than founders = 3 is safe for"), "{detail}");
+    assert!(detail.ends_with("node2 has discovered more machines than founders = 3 is safe for"), "{detail}");
 
     // Identities and promises recorded under the number do not count under the list.
     let old =

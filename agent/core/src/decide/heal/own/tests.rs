@@ -638,7 +638,7 @@ fn a_lost_quorum_names_who_is_missing() {
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "quorum-lost");
     let detail = &plan.why[0].detail;
-    for words in ["1 of 3", "2 needed", "node2 at 10.0.0.2, silent for 7 s", "node3 at 10.0.0.3, not heard"] {
+    for words in ["1 of 3", "2 needed", "node2 at 10.0.0.2, silent for 7 s", "node3 at 10.0.0.3, not seen"] {
         assert!(detail.contains(words), "{detail}");
     }
     assert!(

@@ -91,7 +91,7 @@ pub(super) const ROWS: &[Row] = &[
         r#"create $BUDGETS '{"metadata":{"name":"muster-traefik"},"spec":{"maxUnavailable":1}}'"#,
         "lacks $BUDGETS muster-traefik",
     ),
-    row("Older releases kept Muster's values", DELETION),
+    row("Removes Muster's own values for Traefik", DELETION),
     row("Two variables make CoreDNS", End::PlayedBy("add-ons")),
     removed(
         "A machine shows that it can run a pod",
