@@ -7,7 +7,7 @@ use muster_core::gossip::TokenClaim;
 use muster_core::identity::{GroupToken, successor};
 use muster_core::types::{Instant, Secret};
 use muster_features::token;
-use muster_features::token::{TokenChange, TokenSeen, TokenStep};
+use muster_features::token::{Succession, TokenChange, TokenSeen, TokenStep};
 
 use crate::machine::Crash;
 use crate::world::World;
@@ -122,11 +122,11 @@ impl World {
 
     pub fn observe_token(&self, number: u8) -> TokenSeen {
         let own = self.tokens(number);
-        let succeeds = |given| own.next.as_ref().is_some_and(|own| successor::is_older(&own.token, given));
+        let succession = |given| Succession::of(given, own.next.as_ref());
         TokenSeen {
             id_at_start: own.began.clone(),
             next: own.change.clone(),
-            received: own.received.as_ref().map(|given| (public(given), succeeds(&given.token))),
+            received: own.received.as_ref().map(|given| (public(given), succession(given))),
             is_restart_scheduled: own.restarts.is_some(),
         }
     }

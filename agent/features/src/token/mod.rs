@@ -25,6 +25,7 @@ use muster_core::config::{NextToken, Settings, Stage};
 use muster_core::decide::{is_server, is_token_used_by_most_servers};
 use muster_core::feature::{ClaimPart, Condition, Feature, Situation, View, Work};
 use muster_core::gossip::{Claim, Role, TokenClaim};
+use muster_core::identity::successor;
 use muster_core::ledger::{Data, Record};
 use muster_core::status::Status;
 use muster_core::types::{NodeId, Rule, Why};
@@ -69,9 +70,28 @@ pub struct TokenSeen {
     pub id_at_start: String,
     /// The new token on its disk.
     pub next: Option<TokenChange>,
-    /// A token that a server has just sent, and whether it is a successor of the token on the disk.
-    pub received: Option<(TokenChange, bool)>,
+    /// A token that a server has just sent.
+    pub received: Option<(TokenChange, Succession)>,
     pub is_restart_scheduled: bool,
+}
+
+/// How a received token is related to the new token on the disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Succession {
+    Newer,
+    Older,
+    /// It is the same token, or two rotations began at the same time.
+    Concurrent,
+}
+
+impl Succession {
+    pub fn of(received: &NextToken, saved: Option<&NextToken>) -> Self {
+        match saved {
+            Some(saved) if successor::is_older(&received.token, &saved.token) => Self::Older,
+            Some(saved) if !successor::is_older(&saved.token, &received.token) => Self::Concurrent,
+            Some(_) | None => Self::Newer,
+        }
+    }
 }
 
 /// A [`NextToken`] without its secret.
@@ -108,6 +128,8 @@ impl TokenChange {
 const RESTART_SPACING: Duration = Duration::from_secs(15);
 /// The most machines whose restarts a machine waits for.
 const MAX_MACHINES_AHEAD: usize = 9;
+/// How long after its start Muster may still take a running machine for one that is off.
+const LISTENING_PERIOD: Duration = Duration::from_secs(5);
 
 type TokenRule = fn(View<'_, Token>, &Settings, &TokenSeen) -> Option<TokenStep>;
 
@@ -123,25 +145,35 @@ const MEMBER_RULES: &[TokenRule] = &[
     schedule_restart,
     ask_for_token,
 ];
+/// Until Muster has listened for [`LISTENING_PERIOD`], it makes no list and advances no stage.
+const STARTING_RULES: &[TokenRule] = &[accept_received, unlist_removed, schedule_restart, ask_for_token];
 const WORKER_RULES: &[TokenRule] = &[accept_received, ask_for_worker_token];
 
 fn next_step(seen: View<'_, Token>, settings: &Settings) -> Option<TokenStep> {
     seen.record.certificate.as_ref()?;
     let own = seen.own.tokens.as_ref()?;
-    let rules = if seen.own.claim.worker { WORKER_RULES } else { MEMBER_RULES };
+    let rules = if seen.own.claim.worker {
+        WORKER_RULES
+    } else if seen.core.running_for() < LISTENING_PERIOD {
+        STARTING_RULES
+    } else {
+        MEMBER_RULES
+    };
     rules.iter().find_map(|rule| rule(seen, settings, own))
 }
 
 /// Accepts a token from another machine, unless the local one is newer or at a later stage.
 fn accept_received(_: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
-    let (offered, is_successor) = own.received.as_ref()?;
-    let is_better = match &own.next {
-        None => true,
-        Some(saved) if saved.id == offered.id => {
+    let (offered, succession) = own.received.as_ref()?;
+    let is_better = match (&own.next, succession) {
+        (None, _) | (Some(_), Succession::Newer) => true,
+        // A server that has not finished the previous rotation still offers that rotation's token.
+        (Some(_), Succession::Older) => false,
+        (Some(saved), Succession::Concurrent) if saved.id == offered.id => {
             (offered.stage, offered.leaked) > (saved.stage, saved.leaked)
         }
-        // Of two tokens that were created concurrently, and are not in use yet, the higher ID wins everywhere.
-        Some(saved) => *is_successor || (saved.stage == Stage::Known && offered.id > saved.id),
+        // Of two tokens that are not in use yet, the higher ID wins everywhere.
+        (Some(saved), Succession::Concurrent) => saved.stage == Stage::Known && offered.id > saved.id,
     };
     is_better.then_some(TokenStep::Accept)
 }

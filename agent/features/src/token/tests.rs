@@ -1,6 +1,7 @@
 use muster_core::founding::testing::id;
 use muster_core::gossip::TokenClaim;
 use muster_core::gossip::testing::claim;
+use muster_core::types::Secret;
 use proptest::prelude::*;
 
 use super::*;
@@ -224,18 +225,55 @@ fn a_removed_machine_is_not_listed_and_loses_its_place_on_the_list() {
 }
 
 #[test]
+fn a_muster_that_has_just_started_leaves_no_machine_out() {
+    let step_after = |seconds, next: TokenChange| {
+        let ours = settings(&[]);
+        let (mut seen, _) = healer(&ours);
+        seen.now = seen.watch.muster_started_at + Duration::from_secs(seconds);
+        facts_of::<Token>(&mut seen).tokens = Some(TokenSeen { next: Some(next), ..TokenSeen::default() });
+        for peer in view(&mut seen).peers.values_mut() {
+            peer.live = peer.claim.owner == id(2);
+            peer.claim_mut().token = said(Some(Stage::Used)).token;
+        }
+        find_step::<TokenStep>(&decide(&seen, &ours))
+    };
+    let after_leak = || TokenChange { leaked: true, ..TokenChange::new(NEW.into(), Stage::Known) };
+
+    assert_eq!(step_after(4, change_to(NEW, Stage::Used)), None);
+    assert_eq!(step_after(5, change_to(NEW, Stage::Used)), Some(TokenStep::Reach(Stage::Done)));
+    assert_eq!(step_after(4, after_leak()), None);
+    assert_eq!(step_after(5, after_leak()), Some(TokenStep::List([id(1), id(2)].into())));
+}
+
+#[test]
+fn tokens_are_ordered_by_the_rotations_that_they_contain() {
+    let rotate = |token: &Secret, seed| NextToken::new(successor::next(token, [seed; 32]).unwrap(), 0, false);
+    let first = rotate(&Secret::new("0123456789abcdef".repeat(4)), 1);
+    let second = rotate(&first.token, 2);
+    let rival = rotate(&first.token, 3);
+
+    assert_eq!(Succession::of(&second, Some(&first)), Succession::Newer);
+    assert_eq!(Succession::of(&first, Some(&second)), Succession::Older);
+    assert_eq!(Succession::of(&rival, Some(&second)), Succession::Concurrent);
+    assert_eq!(Succession::of(&second, Some(&second)), Succession::Concurrent);
+}
+
+#[test]
 fn a_received_token_never_replaces_a_newer_one() {
-    for (own, given, succeeds, accepted) in [
-        (Stage::Known, change_to("b", Stage::Used), false, true),
-        (Stage::Used, change_to("b", Stage::Known), false, false),
-        (Stage::Known, change_to("c", Stage::Known), false, true),
-        (Stage::Known, change_to("a", Stage::Known), false, false),
-        (Stage::Used, change_to("c", Stage::Known), false, false),
-        (Stage::Done, change_to("a", Stage::Known), true, true),
+    use Succession::{Concurrent, Newer, Older};
+
+    for (own, given, succession, accepted) in [
+        (Stage::Known, change_to("b", Stage::Used), Concurrent, true),
+        (Stage::Used, change_to("b", Stage::Known), Concurrent, false),
+        (Stage::Known, change_to("c", Stage::Known), Concurrent, true),
+        (Stage::Known, change_to("a", Stage::Known), Concurrent, false),
+        (Stage::Used, change_to("c", Stage::Known), Concurrent, false),
+        (Stage::Done, change_to("a", Stage::Known), Newer, true),
+        (Stage::Known, change_to("c", Stage::Done), Older, false),
     ] {
         let seen = TokenSeen {
             next: Some(change_to("b", own)),
-            received: Some((given, succeeds)),
+            received: Some((given, succession)),
             ..TokenSeen::default()
         };
         assert_eq!(step(seen.clone(), &[]) == Some(TokenStep::Accept), accepted, "{seen:?}");

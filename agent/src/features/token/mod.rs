@@ -19,9 +19,9 @@ use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::gossip::{Signer, TokenClaim};
-use muster_core::identity::{GroupToken, successor};
+use muster_core::identity::GroupToken;
 use muster_core::types::{Instant, NodeId, Secret};
-use muster_features::token::{Token, TokenChange, TokenSeen, TokenStep, list_trusted_senders};
+use muster_features::token::{Succession, Token, TokenChange, TokenSeen, TokenStep, list_trusted_senders};
 use muster_sys::edge::fs::state::AnyStateFile;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::{clock, fs};
@@ -194,12 +194,11 @@ impl TokenDriver {
         }
         let starting_token = self.starting_token.as_ref()?;
         let without_secret = |next: &NextToken| TokenChange::of(next, self.id(&next.token));
-        let is_successor =
-            |token| self.next.as_ref().is_some_and(|saved| successor::is_older(&saved.token, token));
+        let succession = |received| Succession::of(received, self.next.as_ref());
         Some(TokenSeen {
             id_at_start: self.id(starting_token),
             next: self.next.as_ref().map(without_secret),
-            received: self.received.as_ref().map(|new| (without_secret(new), is_successor(&new.token))),
+            received: self.received.as_ref().map(|new| (without_secret(new), succession(new))),
             is_restart_scheduled: self.restart_at.is_some(),
         })
     }

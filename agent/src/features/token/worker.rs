@@ -5,7 +5,7 @@ use std::path::Path;
 use muster_config::token::next_token_file::WORKER_FILE;
 use muster_core::config::{NextWorkerToken, Stage};
 use muster_core::identity::token::WorkerToken;
-use muster_features::token::{TokenChange, TokenSeen};
+use muster_features::token::{Succession, TokenChange, TokenSeen};
 
 pub(super) struct Worker {
     /// The worker token with which this Muster process started.
@@ -17,9 +17,8 @@ impl Worker {
     pub(super) fn observe(&self, is_restart_scheduled: bool) -> TokenSeen {
         // A worker keeps a received token only if it replaces the current token. Servers offer a worker token only
         // after they have finished the rotation, so the stage is always `Done`.
-        let is_successor = true;
         let change = self.received.as_ref().map(|next| TokenChange::new(next.token.digest(), Stage::Done));
-        let received = change.map(|change| (change, is_successor));
+        let received = change.map(|change| (change, Succession::Newer));
         TokenSeen { id_at_start: self.starting_token.digest(), next: None, received, is_restart_scheduled }
     }
 
