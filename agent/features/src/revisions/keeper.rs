@@ -36,7 +36,7 @@ pub struct Applied {
     worked_before: bool,
     /// Whether k3s had already failed with other settings before the change, so that this failure is not blamed on it.
     failed_before: bool,
-    /// Whether k3s had to restart for the change. The trial is then longer, also after a restart of Muster.
+    /// Whether k3s had to restart with settings that may crash it late. The trial is then longer, also after a restart of Muster.
     restarts: bool,
     done: bool,
     /// The last proposal that this machine saw while it was healthy. When that change begins, this sets `worked_before`
@@ -417,12 +417,12 @@ impl RevisionKeeper {
             let has_newly_failed =
                 seen.restart.settings.failure_cause.is_some() && !self.applied.failed_before;
             let may_blame_change = self.applied.worked_before || has_newly_failed;
-            self.trial.restarts_k3s |= self.applied.restarts;
+            self.trial.may_crash_late |= self.applied.restarts;
             self.trial.observe(seen, may_blame_change)
         } else {
             (Progress::Applied, String::new())
         };
-        if self.trial.restarts_k3s && !self.applied.restarts {
+        if self.trial.may_crash_late && !self.applied.restarts {
             self.save_applied(store, Applied { restarts: true, ..self.applied.clone() })?;
         }
         if progress == Progress::Applied && self.is_applying_change() {

@@ -17,7 +17,7 @@ use muster_core::types::{Instant, Rule, Why, brief};
 
 use super::ignored;
 
-/// The shortest trial without a restart of k3s. Muster takes some seconds to notice that changed files need a restart.
+/// The shortest trial if k3s cannot crash late. Muster takes some seconds to notice that changed files need a restart.
 const SHORTEST_TRIAL: Duration = Duration::from_secs(12);
 /// The time between the restarts of Muster on two servers, so that one of them keeps the floating address.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -70,8 +70,8 @@ pub fn is_working(seen: View<'_>) -> bool {
 pub struct RevisionTrial {
     began_at: Option<Instant>,
     healthy_since: Option<Instant>,
-    /// Whether k3s restarts for the change.
-    pub(super) restarts_k3s: bool,
+    /// Whether k3s restarts for the change with settings that could make it crash after a healthy start.
+    pub(super) may_crash_late: bool,
     is_needless: bool,
 }
 
@@ -94,7 +94,10 @@ impl RevisionTrial {
         let must_restart = !restart.changed_settings.is_empty() || must_assume_settings_changed(seen);
         // Reset the trial: it begins only once k3s has restarted, and enough servers are up for k3s to be healthy.
         if must_restart || cannot_be_judged {
-            *self = Self { restarts_k3s: self.restarts_k3s || must_restart, ..Self::default() };
+            // k3s uses the names of its certificate only as it starts, so its usual health checks cover them.
+            let only_names_change = restart.changed_settings == ["tls-san"];
+            let may_crash_late = self.may_crash_late || (must_restart && !only_names_change);
+            *self = Self { may_crash_late, ..Self::default() };
             let waits = must_restart || seen.k3s.stopped_by_hand;
             return (if waits { Progress::Waiting } else { Progress::Trying }, String::new());
         }
@@ -111,7 +114,7 @@ impl RevisionTrial {
         }
 
         let healthy_for = seen.age(*self.healthy_since.get_or_insert(seen.now));
-        let is_proven = if self.restarts_k3s {
+        let is_proven = if self.may_crash_late {
             healthy_for >= PROVEN_AFTER
         } else {
             self.is_needless || trial_age >= SHORTEST_TRIAL

@@ -196,6 +196,26 @@ fn the_next_server_waits_until_one_that_has_restarted_has_been_well_for_a_minute
 }
 
 #[test]
+fn new_names_in_the_certificate_need_the_health_checks_but_not_the_minute() {
+    let progress_after_restart = |changed: &[&str], unhealthy: Option<Unhealthy>| {
+        let (mut seen, mut trial) = (member(Default::default()), RevisionTrial::default());
+        heal_of(&mut seen).restart.changed_settings = changed.iter().map(ToString::to_string).collect();
+        assert_eq!(trial.observe(seen.view(), true).0, Progress::Waiting);
+
+        heal_of(&mut seen).restart.changed_settings.clear();
+        heal_of(&mut seen).restart.health.unhealthy = unhealthy;
+        trial.observe(seen.view(), true);
+        seen.now += Duration::from_secs(15);
+        trial.observe(seen.view(), true).0
+    };
+    let no_dns = Unhealthy { cause: "no DNS".into(), is_persistent: false };
+
+    assert_eq!(progress_after_restart(&["tls-san"], None), Progress::Applied);
+    assert_eq!(progress_after_restart(&["tls-san"], Some(no_dns)), Progress::Trying);
+    assert_eq!(progress_after_restart(&["kubelet-arg", "tls-san"], None), Progress::Trying);
+}
+
+#[test]
 fn a_change_that_restarts_k3s_is_done_only_after_a_minute_even_if_the_others_have_it_and_muster_restarts() {
     let mut seen = member([at(Progress::Applied), at(Progress::Applied)]);
     let mut disk = Some(checked_by(&[]));
