@@ -11,15 +11,24 @@ use serde_json::json;
 
 use crate::engine::testing::Need::Own;
 use crate::engine::testing::{
-    Expected, Outside, OwnFact, Request, Story, peers_act, reply, survives_every_fault,
+    Expected, Machine, Outside, OwnFact, Request, Story, peers_act, reply, survives_every_fault,
 };
 
 const POD: &str = "/api/v1/namespaces/kube-system/pods/muster-test-node1";
 
 #[derive(Default)]
 struct World {
+    /// Whether the first pod comes before the network plugin, and the kubelet never tries it again.
+    is_network_late: bool,
+    pods_created: usize,
     has_run_pod: bool,
     has_passed: bool,
+}
+
+impl World {
+    fn is_pod_stuck(&self) -> bool {
+        self.is_network_late && self.pods_created == 1
+    }
 }
 
 impl Story for World {
@@ -52,12 +61,23 @@ impl Story for World {
     }
 
     fn answer(&mut self, _: &mut Outside, request: &Request) -> Option<HttpResponse> {
-        request.uri().path().ends_with("/proxy/healthz").then(|| reply(200, "ok"))
+        let path = request.uri().path();
+        if request.method() == "POST" && path.ends_with("/pods") {
+            self.pods_created += 1;
+        }
+        if path.ends_with("/kube-system/events") && self.is_pod_stuck() {
+            return Some(reply(
+                200,
+                json!({ "items": [{ "reason": "FailedCreatePodSandBox" }] }).to_string(),
+            ));
+        }
+        path.ends_with("/proxy/healthz").then(|| reply(200, "ok"))
     }
 
     fn pass_time(&mut self, outside: &mut Outside, _: &Claim, seen: &Observed) {
         self.has_passed = seen.condition.pods == PodResult::Passed;
-        if peers_act(seen) && outside.api.has(POD) {
+        let does_kubelet_act = if self.is_network_late { !self.is_pod_stuck() } else { peers_act(seen) };
+        if does_kubelet_act && outside.api.has(POD) {
             let status =
                 json!({ "podIP": "10.42.0.5", "containerStatuses": [{ "state": { "running": {} } }] });
             outside.api.merge(POD, &json!({ "spec": { "nodeName": "node1" }, "status": status }));
@@ -78,4 +98,14 @@ impl Story for World {
 #[test]
 fn the_driver_survives_every_fault() {
     survives_every_fault::<World>();
+}
+
+#[test]
+fn a_pod_that_came_before_the_network_is_replaced_within_seconds() {
+    let mut machine = Machine::new(World { is_network_late: true, ..World::default() });
+    let began = machine.scene().now;
+    machine.run_until("the test has passed", Machine::is_at_goal);
+
+    assert_eq!(machine.with_story(|story, _| story.pods_created), 2);
+    assert!((machine.scene().now - began).as_secs() <= 20);
 }

@@ -23,7 +23,10 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(40);
 const WAITING_TIMEOUT: Duration = Duration::from_secs(75);
 /// After this time the pod is replaced, which resets the kubelet's backoff and frees the slot for other machines.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(120);
-const FAST_INTERVAL: Duration = Duration::from_secs(1);
+/// For so long, a pod that has failed to start is replaced at once. A Node is Ready a moment before its network plugin
+/// is, and the kubelet would wait up to 15 s before it tries the same pod again.
+const QUICK_RETRY_PERIOD: Duration = Duration::from_secs(10);
+const FAST_INTERVAL: Duration = Duration::from_millis(500);
 const SLOW_INTERVAL: Duration = Duration::from_secs(5);
 const REPEAT_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -97,6 +100,10 @@ impl Tester {
                 Ok(Progress::Skipped(reason)) => {
                     tracing::info!(node = %self.assignment.node, "the pod test is skipped: {}", brief(&reason));
                     break Some(PodResult::Skipped);
+                }
+                Ok(Progress::Blocked(Part::Start, _)) if elapsed < QUICK_RETRY_PERIOD => {
+                    pod.delete().await?;
+                    None
                 }
                 Ok(Progress::Blocked(failed_part, cause)) if elapsed >= BLOCKED_TIMEOUT => {
                     Some((failed_part, brief(&cause)))
