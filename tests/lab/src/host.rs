@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Cgroup;
@@ -437,6 +437,20 @@ impl Host {
     pub fn freeze(&self) -> Result<()> {
         self.need_running()?;
         self.cgroup().freeze(true)
+    }
+
+    /// Blocks every write to the host's own disk for a while.
+    ///
+    /// # Errors
+    /// The host has no disk of its own, or the kernel refuses.
+    pub fn stall_disk(&self, length: Duration) -> Result<()> {
+        let directory = self.system_disk().0;
+        // `fsfreeze` takes any directory, and would otherwise freeze this machine's own file system.
+        ensure!(is_mount(&directory), "{} has no disk of its own", self.name);
+
+        Run::new("fsfreeze").arg("--freeze").arg(&directory).ok()?;
+        std::thread::sleep(length);
+        Run::new("fsfreeze").arg("--unfreeze").arg(&directory).ok().map(drop)
     }
 
     /// Resumes a frozen host.

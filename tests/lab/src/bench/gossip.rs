@@ -127,7 +127,9 @@ impl Bench<'_> {
         let converged = began.elapsed();
         let workers = match self.workers {
             0 => None,
-            count => Some(Workers::start(net, CLUSTER, &crowd.secret, count, nodes)?),
+            count => {
+                Some(Workers::start(net, CLUSTER, &crowd.secret, count, nodes, /* certificate */ None)?)
+            }
         };
         let all = u64::from(self.workers);
         let know = |_: &Knowledge| workers.as_ref().is_none_or(|workers| workers.know() == all);

@@ -1,6 +1,7 @@
 //! How long a formation takes by Muster, against the same k3s started by hand in the best order.
 
 pub mod carry;
+pub mod commands;
 mod crowd;
 pub mod everyday;
 pub mod failover;
@@ -13,6 +14,7 @@ mod measure;
 mod oracle;
 pub mod probes;
 pub mod rejoin;
+pub mod stall;
 mod timeline;
 mod workers;
 

@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use muster_core::founding::Parameters;
+use muster_core::founding::{Certificate, Parameters};
 use muster_core::gossip::{Claim, Role, Signer, WantedRole};
 use muster_core::identity::keys::ClusterKeys;
 use muster_core::types::{Phase, Secret};
@@ -43,8 +43,16 @@ pub(super) struct Workers {
 }
 
 impl Workers {
-    /// Starts `count` workers at once. Each knows the addresses of the first members.
-    pub(super) fn start(net: &Net, cluster: &str, token: &str, count: u16, members: u8) -> Result<Self> {
+    /// Starts `count` workers at once. Each knows the addresses of the first members. Without a `certificate`, there
+    /// is no cluster yet.
+    pub(super) fn start(
+        net: &Net,
+        cluster: &str,
+        token: &str,
+        count: u16,
+        members: u8,
+        certificate: Option<Certificate>,
+    ) -> Result<Self> {
         let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).context("read the limit of open files")?;
         let wanted = FILES + u64::from(count);
         ensure!(wanted <= hard, "{count} workers need {wanted} open files, and {hard} are allowed");
@@ -60,7 +68,9 @@ impl Workers {
         let members: Vec<SocketAddr> = (1..=members.min(3))
             .map(|index| Ok(SocketAddr::new(net::address(index).parse()?, GOSSIP)))
             .collect::<Result<_>>()?;
-        let run = move || on_switch(&net, move || ask(&cluster, &keys, count, &members, &told));
+        let run = move || {
+            on_switch(&net, move || ask(&cluster, &keys, certificate.as_ref(), count, &members, &told))
+        };
         Ok(Self { seen, thread: Some(std::thread::spawn(run)) })
     }
 
@@ -89,7 +99,7 @@ fn address(n: u16) -> IpAddr {
     Ipv4Addr::new(10, 78, high, low).into()
 }
 
-fn claim(gossip: &Gossip, n: u16) -> Claim {
+fn claim(gossip: &Gossip, certificate: Option<&Certificate>, n: u16) -> Claim {
     Claim {
         name: format!("worker{n}"),
         wants: WantedRole::Agent,
@@ -99,12 +109,16 @@ fn claim(gossip: &Gossip, n: u16) -> Claim {
         voter: None,
         api: None,
         answers: true,
-        // There is no cluster: the members wait for more founders.
-        ..member::claim(gossip.node_id(), address(n), 1, Parameters::default().hash(), None)
+        ..member::claim(gossip.node_id(), address(n), 1, Parameters::default().hash(), certificate.cloned())
     }
 }
 
-async fn start(cluster: &str, keys: &ClusterKeys, n: u16) -> Result<Gossip> {
+async fn start(
+    cluster: &str,
+    keys: &ClusterKeys,
+    certificate: Option<&Certificate>,
+    n: u16,
+) -> Result<Gossip> {
     let at = SocketAddr::new(address(n), GOSSIP);
     let worker_keys = GossipKeys::single(*keys.worker_gossip.expose());
     let gossip = Gossip::start(GossipConfig {
@@ -121,11 +135,20 @@ async fn start(cluster: &str, keys: &ClusterKeys, n: u16) -> Result<Gossip> {
         network: Arc::new(UdpNetwork),
     });
     let gossip = gossip.await.with_context(|| format!("start worker {n}"))?;
-    gossip.publish(&claim(&gossip, n), &Parameters::default()).context("publish a worker's claim")?;
+    gossip
+        .publish(&claim(&gossip, certificate, n), &Parameters::default())
+        .context("publish a worker's claim")?;
     Ok(gossip)
 }
 
-fn ask(cluster: &str, keys: &ClusterKeys, count: u16, members: &[SocketAddr], seen: &Seen) -> Result<()> {
+fn ask(
+    cluster: &str,
+    keys: &ClusterKeys,
+    certificate: Option<&Certificate>,
+    count: u16,
+    members: &[SocketAddr],
+    seen: &Seen,
+) -> Result<()> {
     // One thread: sockets belong to the namespace of the thread that opens them.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime
@@ -133,7 +156,7 @@ fn ask(cluster: &str, keys: &ClusterKeys, count: u16, members: &[SocketAddr], se
         .block_on(async {
             let mut workers = Vec::new();
             for n in 0..count {
-                let worker = start(cluster, keys, n).await?;
+                let worker = start(cluster, keys, certificate, n).await?;
                 members.iter().for_each(|member| worker.meet(*member));
                 workers.push(worker);
             }

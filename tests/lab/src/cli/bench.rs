@@ -11,7 +11,8 @@ use super::{Output, Source, prepare};
 use crate::bench::everyday::{self, EverydayBench};
 use crate::bench::group::{self, GroupBench};
 use crate::bench::{
-    Bench, HealingBench, HostBench, carry, failover, founding, gossip, healing, probes, rejoin,
+    Bench, HealingBench, HostBench, carry, commands, failover, founding, gossip, healing, probes, rejoin,
+    stall,
 };
 use crate::budget::Budget;
 use crate::scenarios::{
@@ -75,6 +76,14 @@ enum What {
         #[command(flatten)]
         options: everyday::Options,
     },
+    /// The time and memory of the quick commands, also through --ssh, on three machines and on hundreds.
+    #[command(mut_arg("profile", |profile| profile.default_value("release")))]
+    Commands {
+        #[command(flatten)]
+        source: Source,
+        #[command(flatten)]
+        options: commands::Options,
+    },
     /// A group's daily events, each next to its baseline: workers come and go, and all servers are replaced.
     #[command(mut_arg("profile", |profile| profile.default_value("release")))]
     Group {
@@ -100,6 +109,14 @@ enum What {
         source: Source,
         #[command(flatten)]
         options: failover::Options,
+    },
+    /// The API's failed and slow calls while the disk or the processors of etcd's leader stall, for each election timeout.
+    #[command(mut_arg("profile", |profile| profile.default_value("release")))]
+    Stall {
+        #[command(flatten)]
+        source: Source,
+        #[command(flatten)]
+        options: stall::Options,
     },
     /// A vacancy and a restore until three servers vote, next to an earlier Muster.
     #[command(mut_arg("profile", |profile| profile.default_value("release")))]
@@ -230,6 +247,15 @@ impl BenchArgs {
                 let text = everyday::render_table(&result);
                 (result, text)
             }
+            What::Commands { source, options } => {
+                let (binaries, rootfs) = prepare(source, &tell)?;
+                let mut ctx = Context::new(&binaries, &rootfs, format!("b{}-cmd", std::process::id()), 1);
+                let report =
+                    runner::play("commands-bench", &mut ctx, false, |ctx| commands::measure(ctx, options));
+                let (result, _) = of_report(report)?;
+                let text = commands::render_table(&result);
+                (result, text)
+            }
             What::Group { source, only, runs, side, baseline } => {
                 let (binaries, rootfs) = prepare(source, &tell)?;
                 let baseline = baseline.as_deref();
@@ -299,6 +325,12 @@ impl BenchArgs {
                     result[name] = of_report(report)?.0;
                 }
                 let text = table(&result);
+                (result, text)
+            }
+            What::Stall { source, options } => {
+                let (binaries, rootfs) = prepare(source, &tell)?;
+                let result = stall::run(&binaries, &rootfs, options)?;
+                let text = stall::render_table(&result);
                 (result, text)
             }
             What::Backup { source } => of_scenario(BACKUP_BENCH, source, &tell)?,

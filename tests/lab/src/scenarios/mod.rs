@@ -31,6 +31,7 @@ pub(crate) use commands::invite::{join as join_by_invitation, run as run_command
 pub use context::Context;
 pub(crate) use datastore::large_database;
 pub(crate) use healing::heal::quick;
+pub(crate) use machine::firewall::hand as install_packages;
 pub(crate) use settings::at_once::count_starts;
 pub(crate) use settings::revisions::invite_host;
 pub(crate) use upgrades::upgrade::{

@@ -12,6 +12,7 @@ use crate::host::Host;
 use crate::net::Net;
 use crate::wire;
 
+const CONFIG_MAPS: &str = "api/v1/namespaces/default/configmaps";
 const TIMEOUT: Duration = Duration::from_secs(5);
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -26,6 +27,13 @@ pub(super) struct Written<T> {
     pub outcome: T,
     pub writes: Vec<Write>,
     pub longest_gap: Duration,
+}
+
+/// One request, and how it went.
+pub(in crate::bench) struct Call {
+    pub is_write: bool,
+    pub has_succeeded: bool,
+    pub took: Duration,
 }
 
 pub(in crate::bench) struct Api {
@@ -72,6 +80,31 @@ impl Api {
         })
     }
 
+    /// Creates a ConfigMap, or reads a namespace, which also needs etcd's quorum.
+    pub fn time_call(&self, server: &Host, is_write: bool, timeout: Duration) -> Result<Call> {
+        wire::on_switch(&self.net, || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            let http = wire::client();
+            let url = locate(server, if is_write { CONFIG_MAPS } else { "api/v1/namespaces/default" });
+            let credentials = Credentials::Certificate(&self.admin);
+            let request = HttpRequest { credentials, ..HttpRequest::anonymous(&url, timeout, 1 << 20) };
+
+            let began = Instant::now();
+            let answer = if is_write {
+                let object = json!({ "metadata": { "name": self.name_object(server) } }).to_string();
+                runtime.block_on(http.write(WriteMode::Create, &request, object.into_bytes()))
+            } else {
+                runtime.block_on(http.get(&request))
+            };
+            let has_succeeded = answer.is_ok_and(|answer| matches!(answer.status, 200 | 201));
+            Ok(Call { is_write, has_succeeded, took: began.elapsed() })
+        })
+    }
+
+    fn name_object(&self, host: &Host) -> String {
+        format!("{}-{}", host.name, self.requests.fetch_add(1, Ordering::Relaxed))
+    }
+
     /// Writes through each of the hosts until the event ends.
     pub(super) fn write_during<T>(
         &self,
@@ -106,14 +139,13 @@ impl Api {
         wire::on_switch(&self.net, || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             let http = wire::client();
-            let url = locate(host, "api/v1/namespaces/default/configmaps");
+            let url = locate(host, CONFIG_MAPS);
             let credentials = Credentials::Certificate(&self.admin);
             let request = HttpRequest { credentials, ..HttpRequest::anonymous(&url, TIMEOUT, 1 << 20) };
 
             let mut writes = Vec::new();
             while !stop.load(Ordering::Relaxed) {
-                let number = self.requests.fetch_add(1, Ordering::Relaxed);
-                let name = format!("{}-{number}", host.name);
+                let name = self.name_object(host);
                 let object = json!({ "metadata": { "name": name } }).to_string();
                 let answer = runtime.block_on(http.write(WriteMode::Create, &request, object.into_bytes()));
                 if answer.is_ok_and(|answer| answer.status == 201) {
