@@ -3,6 +3,7 @@
 
 mod published;
 
+use std::collections::VecDeque;
 use std::path::Path;
 use std::time::Duration;
 
@@ -21,8 +22,7 @@ use crate::cli::terminal::screen::{self, Detail};
 use crate::cli::{DONE, FAILED, Invocation, print_json, runtime};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Sequence numbers start at 1.
-const BEFORE_FIRST_ENTRY: u64 = 0;
+const NO_LIMIT: Option<usize> = None;
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct LogArgs {
@@ -67,7 +67,7 @@ pub fn log(ctx: &Invocation, args: &LogArgs) -> anyhow::Result<u8> {
         return verify(older, newer, status.as_ref(), ctx.json);
     }
     let is_wanted = |entry: &Entry| args.selects(entry, ctx.json);
-    let (shown, checked_log) = select(older, newer, BEFORE_FIRST_ENTRY, is_wanted);
+    let (shown, checked_log) = select(older, newer, args.lines, is_wanted);
     let machine = status.as_ref().map_or("this machine", |status| status.node.name.as_str());
     print_entries(args, ctx.json, machine, shown);
     if let Some(fault) = checked_log.faults.first() {
@@ -100,11 +100,8 @@ impl LogArgs {
     }
 }
 
-fn print_entries(args: &LogArgs, json: bool, machine: &str, mut shown: Vec<ShownDecision>) {
+fn print_entries(args: &LogArgs, json: bool, machine: &str, shown: Vec<ShownDecision>) {
     let form = args.form(json);
-    if let Some(lines) = args.lines {
-        shown.drain(..shown.len().saturating_sub(lines));
-    }
     if form == Form::Table {
         let header = ["TIME (UTC)", "N", "KIND", "SUBJECT", "RULE", "DETAIL"].map(str::to_owned);
         let rows: Vec<_> =
@@ -150,24 +147,29 @@ impl ShownDecision {
     }
 }
 
-/// The wanted decisions with a sequence number above `after`, and the result of checking the hash chain.
+/// The wanted decisions, or only the last `limit` of them, and the result of checking the hash chain.
 fn select(
     older: Option<ChainFile<'_>>,
     newer: ChainFile<'_>,
-    after: u64,
+    limit: Option<usize>,
     is_wanted: impl Fn(&Entry) -> bool,
 ) -> (Vec<ShownDecision>, CheckedLog) {
-    let mut shown = Vec::new();
+    let mut wanted = VecDeque::new();
     let checked_log = walk(older, newer, |line, entry| {
-        if entry.n > after && is_wanted(&entry) {
-            shown.push(ShownDecision {
-                line: String::from_utf8_lossy(line).into_owned(),
-                unix: entry.unix_ms.div_euclid(1_000),
-                row: build_row(&entry, line),
-            });
+        if is_wanted(&entry) {
+            wanted.push_back((line.to_vec(), entry));
+        }
+        if limit.is_some_and(|limit| wanted.len() > limit) {
+            wanted.pop_front();
         }
     });
-    (shown, checked_log)
+
+    let shown = wanted.into_iter().map(|(line, entry)| ShownDecision {
+        line: String::from_utf8_lossy(&line).into_owned(),
+        unix: entry.unix_ms.div_euclid(1_000),
+        row: build_row(&entry, &line),
+    });
+    (shown.collect(), checked_log)
 }
 
 /// Prints new decisions. Sequence numbers keep the position when files rotate.
@@ -187,7 +189,8 @@ async fn follow(
             let [older, newer] = read_files(directory)?;
             let older = older.as_deref().map(|bytes| ChainFile { name: files::OLDER, bytes });
             let newer = ChainFile { name: files::NEWER, bytes: newer.as_deref().unwrap_or_default() };
-            let (shown, checked_log) = select(older, newer, last_number, &is_wanted);
+            let is_new = |entry: &Entry| entry.n > last_number && is_wanted(entry);
+            let (shown, checked_log) = select(older, newer, NO_LIMIT, is_new);
             shown.iter().for_each(|decision| decision.print(form));
             last_number = checked_log.head.n;
         }
@@ -393,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_new_behind_a_number_is_shown_once() {
+    fn a_limit_keeps_the_last_of_the_wanted_decisions() {
         let state = tempfile::tempdir().unwrap();
         let mut log = DecisionLog::open(state.path()).unwrap();
         for rule in ["one", "two", "three", "four"] {
@@ -401,16 +404,15 @@ mod tests {
             log.append(&Decision::new(kind, "x", rule, ""), false).unwrap();
         }
         let bytes = fs::read(&state.path().join(files::NEWER)).unwrap().unwrap();
-        let rules = |behind| {
+        let rules = |limit| {
             let part = ChainFile { name: files::NEWER, bytes: &bytes };
-            let (shown, walked) = select(None, part, behind, |entry| entry.decision.kind == Kind::Verdict);
+            let (shown, walked) = select(None, part, limit, |entry| entry.decision.kind == Kind::Verdict);
             assert_eq!(walked.head.n, 4);
             shown.into_iter().map(|one| one.row[4].clone()).collect::<Vec<_>>()
         };
-        assert_eq!(
-            (rules(0), rules(1), rules(4)),
-            (vec!["one".into(), "two".into(), "four".into()], vec!["two".into(), "four".into()], vec![])
-        );
+        assert_eq!(rules(NO_LIMIT), ["one", "two", "four"]);
+        assert_eq!(rules(Some(2)), ["two", "four"]);
+        assert!(rules(Some(0)).is_empty());
     }
 
     #[test]

@@ -7,7 +7,7 @@ use muster_kube::reports::{PublishedReport, ReportKind};
 use muster_report::decisions::chain::{ChainFile, Entry, read};
 use muster_report::decisions::files;
 
-use super::{BEFORE_FIRST_ENTRY, LogArgs, ShownDecision, print_entries, select, utc};
+use super::{LogArgs, NO_LIMIT, ShownDecision, print_entries, select, utc};
 use crate::cli::remote::{Remote, describe_staleness};
 use crate::cli::terminal::screen::without_counters;
 use crate::cli::{DONE, Invocation, output, status};
@@ -18,7 +18,7 @@ pub(super) fn show_log(ctx: &Invocation, args: &LogArgs, remote: &Remote) -> any
     ensure!(!args.verify, "--verify needs the whole log. Run it on the machine, without --kubeconfig");
 
     let log = remote.read_report(ReportKind::Log)?;
-    let shown = select_decisions(&log, |entry| args.selects(entry, ctx.json));
+    let shown = select_decisions(&log, args.lines, |entry| args.selects(entry, ctx.json));
     print_entries(args, ctx.json, &log.server, shown);
 
     // `n` is an entry's sequence number. Above 1, the server has older entries than it publishes.
@@ -68,7 +68,7 @@ fn follow_log(ctx: &Invocation, args: &LogArgs, remote: &Remote, mut previous_lo
             last.as_ref()
                 .is_none_or(|last| entry.unix_ms > last.unix_ms || (is_same_server && entry.n > last.n))
         };
-        let shown = select_decisions(&log, |entry| is_new(entry) && args.selects(entry, ctx.json));
+        let shown = select_decisions(&log, NO_LIMIT, |entry| is_new(entry) && args.selects(entry, ctx.json));
         shown.iter().for_each(|decision| decision.print(args.form(ctx.json)));
         previous_log = log;
     }
@@ -81,10 +81,14 @@ fn check_freshness(remote: &Remote) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn select_decisions(log: &PublishedReport, is_wanted: impl Fn(&Entry) -> bool) -> Vec<ShownDecision> {
+fn select_decisions(
+    log: &PublishedReport,
+    limit: Option<usize>,
+    is_wanted: impl Fn(&Entry) -> bool,
+) -> Vec<ShownDecision> {
     let file = ChainFile { name: files::NEWER, bytes: &log.content };
     let older_file = None;
-    let (decisions, _hash_check) = select(older_file, file, BEFORE_FIRST_ENTRY, is_wanted);
+    let (decisions, _hash_check) = select(older_file, file, limit, is_wanted);
     decisions
 }
 
