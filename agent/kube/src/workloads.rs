@@ -177,4 +177,19 @@ mod tests {
             [("daemonset calico/x".to_owned(), false), ("daemonset kube-system/x".to_owned(), true)].into()
         );
     }
+
+    #[test]
+    fn a_pod_is_stuck_after_five_seconds_unless_it_is_the_test_pod_or_waits_for_its_image() {
+        for (reason, now, labels, is_stuck) in [
+            ("ContainerCreating", 606, json!({}), true),
+            ("ContainerCreating", 605, json!({}), false),
+            ("ContainerCreating", 606, json!({ POD_TEST: "1" }), false),
+            ("ErrImagePull", 606, json!({}), false),
+        ] {
+            let container = json!({ "state": { "waiting": { "reason": reason } } });
+            let status = json!({ "startTime": "1970-01-01T00:10:00Z", "containerStatuses": [container] });
+            let pods = list(&[json!({ "metadata": { "labels": labels }, "status": status })]);
+            assert_eq!(find_stuck_pod(&pods, now).is_some(), is_stuck, "{reason} at {now}");
+        }
+    }
 }

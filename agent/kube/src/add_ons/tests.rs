@@ -86,3 +86,11 @@ fn only_a_rollout_that_serves_and_advances_is_waited_for() {
     assert!(with(1, 1, "True") && with(2, 1, "True"));
     assert!(!with(2, 2, "True") && !with(1, 0, "True") && !with(1, 1, "False"));
 }
+
+#[test]
+fn a_sleep_hook_needs_kubernetes_1_30() {
+    for (release, is_supported) in [("v1.29.9+k3s1", false), ("v1.30.0+k3s1", true), ("", true)] {
+        let node = stored(json!({ "status": { "nodeInfo": { "kubeletVersion": release } } }));
+        assert_eq!(supports_sleep_hook(&node), is_supported, "{release}");
+    }
+}

@@ -247,3 +247,18 @@ fn a_worker_that_publishes_its_flags_late_cannot_drop_an_administrators_taint() 
     }
     assert_eq!(list_taints(&node), ["quarantine:NoSchedule"]);
 }
+
+#[test]
+fn a_node_lacks_what_its_pool_has_until_it_is_updated() {
+    let pools = pool("gpu", "a=1", "gpu=true:NoSchedule");
+    let mut node = register("agent", json!({ POOL_LABEL: "gpu" }), &[]);
+    assert_eq!(
+        list_differences(&node, &pools, Some("gpu")),
+        ["lacks the label a=1", "lacks the taint gpu=true:NoSchedule"]
+    );
+    assert!(NodeUpdate::new(&node, &pools, None).adds_taint());
+
+    update(&mut node, &pools);
+    assert!(list_differences(&node, &pools, Some("gpu")).is_empty());
+    assert!(!NodeUpdate::new(&node, &pools, None).adds_taint());
+}
