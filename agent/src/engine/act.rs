@@ -231,3 +231,6 @@ impl RealWorld {
 fn refuse_without_role() -> Outcome {
     Outcome::Refused("no role is decided".to_owned())
 }
+
+#[cfg(test)]
+mod tests;

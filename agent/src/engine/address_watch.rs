@@ -172,4 +172,30 @@ mod tests {
         assert!(!restarts_at(110, Some(Change::Replaced)));
         assert!(restarts_at(120, Some(Change::Replaced)));
     }
+
+    #[test]
+    fn an_address_that_stays_away_is_reported_and_restarts_nothing() {
+        let original = parse("eth0 10.0.0.1/24");
+        let gone = Some(Change::Gone(original.ip));
+        let mut watch = AddressWatch { original: Some(original), ..AddressWatch::default() };
+        watch.record(gone);
+        assert_eq!(watch.fault(), None);
+
+        watch.checked_at += SETTLE_PERIOD;
+        assert_eq!(watch.fault().unwrap().detail, "this machine has lost its address 10.0.0.1 on eth0");
+        assert!(!watch.needs_restart());
+    }
+
+    #[test]
+    fn the_interfaces_are_read_every_two_seconds_once_the_address_was_seen() {
+        crate::engine::testing::with_engine(async |real, seen| {
+            real.node.address = [127, 0, 0, 1].into();
+            for (second, checked) in [(0, 0), (1, 0), (2, 2), (3, 2)] {
+                real.watch_address(seen.now + Duration::from_secs(second));
+                assert_eq!(real.address_watch.checked_at, seen.now + Duration::from_secs(checked));
+            }
+            assert_eq!(real.address_watch.original.as_ref().map(|found| found.ip), Some(real.node.address));
+            assert_eq!(real.address_watch.change, None);
+        });
+    }
 }

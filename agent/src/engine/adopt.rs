@@ -238,3 +238,37 @@ impl RealWorld {
         self.k3s.stop(role).await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::testing::with_engine;
+
+    #[test]
+    fn k3s_is_stopped_only_after_its_clients_have_moved() {
+        with_engine(async |real, _| {
+            real.set_unit("inactive");
+            real.attract_clients();
+            assert_eq!(real.stop_in_turn(K3sRole::Server).await, Outcome::Begun);
+            tokio::time::sleep(Duration::from_secs(60)).await;
+            assert_eq!(real.stop_in_turn(K3sRole::Server).await, Outcome::Done);
+        });
+    }
+
+    #[test]
+    fn a_new_process_takes_only_a_copy_of_sqlite_for_interrupted() {
+        for (step, has_failed) in [(Switching(Switch::Datastore), true), (Switching(Switch::Service), false)]
+        {
+            with_engine(async |real, seen| {
+                let adoption =
+                    Some(muster_core::types::Adoption { step, sqlite: true, order: 1, failed: None });
+                let record = Record { adoption, ..Record::clone(&seen.record) };
+                real.k3s.assume_probe(|_| {});
+                let found = real.read_adoption(&record, None);
+                assert_eq!(found.last_result.map(|result| result.is_err()), has_failed.then_some(true));
+                assert_eq!((found.wal, found.sqlite), (Known::Yes(()), Known::Absent));
+                assert!(real.read_adoption(&seen.record, None).wal.is_unknown());
+            });
+        }
+    }
+}

@@ -245,9 +245,14 @@ fn uninspected() -> Known<DatabaseSeen> {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::database::Keys;
+    use muster_core::gossip::Role;
+    use muster_core::ledger::Data;
     use muster_sys::edge::fs;
+    use tokio::time::sleep;
 
     use super::*;
+    use crate::engine::testing::{build_database, with_engine};
 
     #[test]
     fn the_revision_outlasts_a_restart_and_a_damaged_one_is_not_overwritten() {
@@ -260,5 +265,112 @@ mod tests {
         fs::write_atomic(&path, b"half", 0o600).unwrap();
         open().record(5);
         assert_eq!(fs::read_text(&path).unwrap().as_deref(), Some("half"));
+    }
+
+    fn build_seen(cluster: &str, revision: i64) -> DatabaseSeen {
+        DatabaseSeen {
+            keys: Keys::Saved,
+            cluster: Some(cluster.into()),
+            encrypts_secrets: None,
+            founder: None,
+            backed_up_unix: Some(7),
+            faults: Vec::new(),
+            release: "17.2".into(),
+            revision,
+            raised_revision: 0,
+            was_restored: false,
+        }
+    }
+
+    #[test]
+    fn a_restore_is_reported_once_two_inspections_of_our_cluster_have_gone_back() {
+        let state = tempfile::tempdir().unwrap();
+        let mut tracker = RevisionTracker::of(state.path().to_owned(), Some(cluster_of("ours")));
+        let mut inspect = |seen: &mut DatabaseSeen| {
+            tracker.detect_restore(seen);
+            (seen.was_restored, tracker.highest, seen.revision)
+        };
+        // An earlier restore is no news to a machine that has seen no revision yet.
+        assert_eq!(
+            inspect(&mut DatabaseSeen { raised_revision: 50, ..build_seen("ours", 100) }),
+            (false, 100, 0)
+        );
+        for (cluster, revision, was_restored, highest) in [
+            ("ours", 90, false, 100),
+            ("ours", 110, false, 110),
+            ("theirs", 500, false, 110),
+            ("ours", 90, false, 110),
+            ("ours", 91, true, 110),
+        ] {
+            assert_eq!(inspect(&mut build_seen(cluster, revision)), (was_restored, highest, 0), "{revision}");
+        }
+    }
+
+    #[test]
+    fn the_revision_is_saved_once_a_minute_and_only_for_its_own_cluster() {
+        with_engine(async |real, _| {
+            let open = |uid| RevisionTracker::of(real.settings.state_dir.clone(), Some(cluster_of(uid)));
+            let mut tracker = open("ours");
+            for (seconds, revision, saved) in [(0, 10, 10), (59, 11, 10), (1, 12, 12)] {
+                sleep(Duration::from_secs(seconds)).await;
+                tracker.record(revision);
+                assert_eq!((open("ours").highest, open("theirs").highest), (saved, 0));
+            }
+        });
+    }
+
+    #[test]
+    fn an_inspection_counts_only_on_a_server_and_only_for_the_cluster_that_it_knew() {
+        with_engine(async |real, seen| {
+            assert!(real.database.read(seen.now, &seen.record, &real.settings).is_absent());
+            assert_eq!(real.database.status(seen.now), None);
+
+            real.settings.k3s.datastore = Some(build_database());
+            let mut database = Database::new(&real.settings, real.database.token.clone(), &real.wake);
+            let agent = Data::member(Role::Agent, seen.record.certificate.as_ref().unwrap());
+            let agent = Record { data: agent, ..Record::clone(&seen.record) };
+            for (record, counts) in [(&*seen.record, false), (&*seen.record, true), (&agent, false)] {
+                database.probe.output.publish(Some(Known::Yes(build_seen("ours", 0))));
+                assert_eq!(database.read(seen.now, record, &real.settings).yes().is_some(), counts);
+            }
+
+            let expected = StatusDatastore {
+                address: "postgres://database.invalid:5432/k3s".into(),
+                answers: None,
+                release: Some("17.2".into()),
+                backed_up_unix: Some(7),
+                backup_within_seconds: 3_600,
+            };
+            assert_eq!(database.status(seen.now), Some(expected));
+        });
+    }
+
+    #[test]
+    fn a_missing_password_file_is_the_cause_of_every_failure() {
+        with_engine(async |real, _| {
+            real.settings.k3s.datastore = Some(build_database());
+            let mut database = Database::new(&real.settings, real.database.token.clone(), &real.wake);
+            database.run_if(true);
+            sleep(Duration::from_secs(1)).await;
+            assert_eq!(database.status(clock::now()).unwrap().answers, Some(false));
+
+            let founder = real.node.founder();
+            for error in [
+                database.seen(clock::now()).into_result().unwrap_err().into(),
+                database.take_founding_lock(&founder, None).await.unwrap_err(),
+                database.release_founding_lock(&founder).await.unwrap_err(),
+                database.raise_revision().await.unwrap_err(),
+            ] {
+                assert!(format!("{error:#}").contains("there is no password file"), "{error:#}");
+            }
+        });
+    }
+
+    impl Database {
+        /// The last inspection has found this state of the keys for Secrets.
+        pub(in crate::engine) fn assume_keys(&self, keys: Keys, encrypts_secrets: Option<bool>) {
+            let seen = DatabaseSeen { keys, encrypts_secrets, ..build_seen("ours", 0) };
+            self.probe.output.publish(Some(Known::Yes(seen)));
+        }
     }
 }

@@ -249,3 +249,6 @@ impl<D: Driver> AnyDriver for D {
         Driver::shut_down(self, is_rebooting).await;
     }
 }
+
+#[cfg(test)]
+mod tests;

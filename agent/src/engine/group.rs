@@ -194,10 +194,14 @@ impl Sensor for CloudLink {
 mod tests {
     use muster_core::config::discovery::CloudSettings;
     use muster_core::config::testing::{cloud, settings};
-    use muster_core::decide::group::Consent;
+    use muster_core::decide::decide;
+    use muster_core::decide::group::{Consent, Neighbours};
+    use muster_core::decide::new_settings::CheckResult;
+    use muster_core::decide::testing::{alone, stopped_server, view};
     use muster_core::founding::testing::id;
 
     use super::*;
+    use crate::engine::testing::{put_file, with_engine};
 
     fn with_due_consent(settings: &Settings) -> Group {
         let group = Group::new(settings, &id(1), &Arc::default());
@@ -255,5 +259,99 @@ mod tests {
         ARRIVED.write(state.path(), &id(1)).unwrap();
         assert_eq!(ask(1), StatusCode::OK);
         assert_eq!(ask(2), StatusCode::SERVICE_UNAVAILABLE);
+    }
+
+    fn passes(group: &Group) -> bool {
+        group.probe.answer(&Request::get("/arrived").body(()).unwrap()).unwrap().status() == StatusCode::OK
+    }
+
+    #[test]
+    fn the_probe_answers_only_a_read_of_its_path() {
+        let probe = ArrivalProbe(Arc::default());
+        for (method, path, answers) in
+            [("HEAD", "/arrived", true), ("POST", "/arrived", false), ("GET", "/", false)]
+        {
+            let request = Request::builder().method(method).uri(path).body(()).unwrap();
+            assert_eq!(probe.answer(&request).is_some(), answers, "{method} {path}");
+        }
+    }
+
+    #[test]
+    fn an_arrival_is_saved_and_a_server_in_an_outage_passes_without_one() {
+        with_engine(async |real, serving| {
+            let settings = &real.settings;
+            let mut in_warm_pool = serving.clone();
+            in_warm_pool.discovery.group.in_warm_pool = true;
+            let (mut in_outage, _) = stopped_server(settings);
+            view(&mut in_outage).peers.clear();
+
+            for (seen, is_passed, is_saved) in [
+                (&alone(settings), false, false),
+                (&in_warm_pool, false, false),
+                (&in_outage, true, false),
+                (serving, true, true),
+            ] {
+                let mut group = Group::new(settings, &id(1), &real.wake);
+                group.answer(seen, settings, &decide(seen, settings));
+                assert_eq!((passes(&group), !group.read(seen.now).is_new), (is_passed, is_saved));
+                assert_eq!(ARRIVED.read(&settings.state_dir) == Known::Yes(id(1)), is_saved);
+            }
+        });
+    }
+
+    #[test]
+    fn a_machine_in_a_cloud_awaits_its_metadata_and_reports_its_checks() {
+        let mut ours = settings(&[]);
+        assert!(!Group::new(&ours, &id(1), &Arc::default()).read(Instant::ZERO).awaits_metadata);
+
+        ours.discovery.clouds = vec![cloud()];
+        let mut group = Group::new(&ours, &id(1), &Arc::default());
+        group.settings_check.output.publish(CheckResult::Passed);
+        group.neighbours.found = Neighbours::Unknown;
+        let seen = group.read(Instant::ZERO);
+        assert!(seen.awaits_metadata);
+        assert_eq!((seen.settings_check, seen.neighbours), (CheckResult::Passed, Neighbours::Unknown));
+    }
+
+    #[test]
+    fn only_a_member_keeps_a_provider_id_that_its_cloud_has_not_confirmed() {
+        with_engine(async |real, _| {
+            let (group, paths) = (&real.group, &real.k3s.paths);
+            for (confirmed, is_member, text) in [
+                (None, true, Some("i-image")),
+                (None, false, None),
+                (Some("aws:///a/i-1"), false, Some("i-1")),
+            ] {
+                put_file(provider_id::path(paths), "i-image");
+                group
+                    .link
+                    .output
+                    .publish(CloudReading { provider_id: confirmed.map(str::to_owned), group: None });
+                group.write_provider_id(paths, is_member).unwrap();
+                let found = fs::read_text(&provider_id::path(paths)).unwrap();
+                assert_eq!(
+                    found.map(|found| text.is_some_and(|text| found.contains(text))),
+                    text.map(|_| true)
+                );
+            }
+        });
+    }
+
+    #[test]
+    fn a_metadata_service_that_fails_is_asked_less_and_less_often() {
+        with_engine(async |real, _| {
+            let url = Some("http://cloud.invalid".to_owned());
+            real.settings.discovery.clouds =
+                vec![CloudSettings { endpoint: url.clone(), metadata: url, ..cloud() }];
+            let mut link = CloudLink {
+                clouds: Cloud::all(&real.settings, real.settings.gossip_port),
+                provider_id: None,
+                retry_delay: FIRST_RETRY,
+                answers: real.group.answers.subscribe(),
+            };
+            for seconds in [1, 2, 4, 8, 10, 10] {
+                assert_eq!(link.read(&real.group.link.output).await.as_secs(), seconds);
+            }
+        });
     }
 }

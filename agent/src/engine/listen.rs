@@ -139,3 +139,73 @@ fn refuse_caller(request: &Request<Incoming>, removed: Option<&BTreeSet<IpAddr>>
 pub(crate) fn any_address(own_address: IpAddr) -> IpAddr {
     if own_address.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use muster_sys::edge::http::testing::ask;
+
+    use super::*;
+    use crate::engine::testing::{is_woken, with_engine};
+
+    const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+    #[tokio::test]
+    async fn a_caller_that_was_removed_or_may_have_been_gets_only_the_health_check() {
+        let mut listener = Listener::new(&Arc::default());
+        let page = route(|request| (request.uri().path() == "/page").then(|| response(StatusCode::OK, "")));
+        listener.begin(0, LOOPBACK, vec![page]);
+        listener.ready.set(true, false);
+        let at = SocketAddr::new(LOOPBACK, listener.server.as_ref().unwrap().address().await.port());
+        assert_eq!(listener.failure(), None);
+
+        for (removed, statuses) in [
+            (None, ["200", "503", "503"]),
+            (Some(LOOPBACK), ["200", "403", "403"]),
+            (Some([10, 0, 0, 9].into()), ["200", "200", "404"]),
+        ] {
+            listener.set_removed_addresses(removed.map(|address| [address].into()));
+            for (path, status) in ["/ready", "/page", "/other"].into_iter().zip(statuses) {
+                let answer = ask(at, &format!("GET {path} HTTP/1.0\r\n\r\n")).await;
+                assert_eq!(answer.split(' ').nth(1), Some(status), "{removed:?}, {path}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_port_of_k3s_is_never_taken() {
+        with_engine(async |real, _| {
+            real.peers.listener.begin(6443, LOOPBACK, Vec::new());
+            assert!(real.peers.listener.failure().unwrap().contains("k3s needs TCP port 6443"));
+        });
+    }
+
+    #[test]
+    fn the_announcement_of_a_stop_wakes_the_loop_once() {
+        with_engine(async |_, _| {
+            let wake = Arc::default();
+            let listener = Listener::new(&wake);
+            assert!(listener.has_traffic_moved_away() && !is_woken(&wake).await);
+
+            listener.ready.set(true, false);
+            listener.ready.answer(&Request::get("/ready").body(()).unwrap());
+            for wakes in [true, false] {
+                assert_eq!((listener.has_traffic_moved_away(), is_woken(&wake).await), (false, wakes));
+            }
+        });
+    }
+
+    #[test]
+    fn a_reboot_that_has_not_come_in_five_minutes_is_over() {
+        with_engine(async |real, _| {
+            let listener = &mut real.peers.listener;
+            assert!(!listener.is_rebooting());
+            listener.note_reboot();
+            for (seconds, is_rebooting) in [(299, true), (1, false)] {
+                tokio::time::sleep(Duration::from_secs(seconds)).await;
+                assert_eq!(listener.is_rebooting(), is_rebooting);
+            }
+        });
+    }
+}

@@ -299,4 +299,58 @@ mod tests {
             assert!(real.take_new_settings().is_none(), "they are in force now");
         });
     }
+
+    #[test]
+    fn the_loop_waits_for_its_deadline_unless_it_is_woken() {
+        testing::with_engine(async |real, _| {
+            let _gossip = {
+                let (sender, view) = tokio::sync::watch::channel(Arc::default());
+                real.peers.view = view;
+                sender
+            };
+            testing::is_woken(&real.wake).await;
+            for (is_woken, milliseconds, waited) in [(false, 500, 500), (false, 0, 20), (true, 500, 0)] {
+                if is_woken {
+                    real.wake.notify_one();
+                }
+                let began = tokio::time::Instant::now();
+                real.wait(Duration::from_millis(milliseconds)).await;
+                assert_eq!(began.elapsed().as_millis(), waited);
+            }
+        });
+    }
+
+    #[test]
+    fn a_member_restarts_in_place_after_a_rollback_unless_the_machine_powers_off() {
+        testing::with_engine(async |real, seen| {
+            real.edit_record(|record| record.certificate.clone_from(&seen.record.certificate));
+            assert!(!real.restarts_in_place());
+            real.edit_record(|record| record.data = seen.record.data.clone());
+            assert!(real.restarts_in_place() && !real.is_outdated() && !real.is_ledger_in_doubt());
+
+            real.peers.is_outdated = true;
+            assert!(real.is_outdated());
+            requests::submit(&real.settings.run_dir, &LeaveRequest::unattended("powered off")).unwrap();
+            assert!(!real.is_outdated());
+        });
+    }
+
+    #[test]
+    fn only_a_server_gossips_its_reserve_of_memory() {
+        testing::with_engine(async |real, _| {
+            testing::put_file(real.k3s.paths.root.join("proc/1/root/proc/meminfo"), "MemTotal: 8000000 kB\n");
+            for is_on in [false, true] {
+                real.settings.host.reserves_memory = Some(is_on);
+                real.reserve_memory(
+                    &muster_core::decide::K3sWanted::Provisional,
+                    muster_core::k3s::K3sRole::Server,
+                )
+                .unwrap();
+                assert_eq!(
+                    [Role::Server, Role::Agent].map(|role| real.own_facts(role).reserves_memory),
+                    [is_on, false]
+                );
+            }
+        });
+    }
 }

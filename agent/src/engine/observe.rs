@@ -255,7 +255,12 @@ fn find_ip_family_mismatch(pods: &str, address: IpAddr, record: &Record) -> Opti
 
 #[cfg(test)]
 mod tests {
+    use muster_core::decide::recover::{FoldRequest, RecoverRequest};
+    use muster_core::types::{Adoption, AdoptionStep};
+
     use super::*;
+    use crate::engine::requests;
+    use crate::engine::testing::{put_file, with_engine};
 
     #[test]
     fn a_machine_with_ipv6_alone_is_told_both_networks_before_anything_is_founded() {
@@ -274,5 +279,94 @@ mod tests {
             None,
             "whoever was in a cluster keeps its own"
         );
+    }
+
+    fn read_requests(real: &RealWorld, record: &Record) -> (Requests, Vec<Why>) {
+        let mut faults = Vec::new();
+        (real.read_requests(clock::now(), record, Some("a spot notice".into()), &mut faults), faults)
+    }
+
+    #[test]
+    fn a_power_off_comes_before_an_operators_request_to_leave() {
+        with_engine(async |real, seen| {
+            for (directory, reason) in
+                [(&real.settings.state_dir, "a repair"), (&real.settings.run_dir, "powered off")]
+            {
+                requests::submit(directory, &LeaveRequest::new(reason)).unwrap();
+                assert_eq!(read_requests(real, &seen.record).0.leave.unwrap().reason, reason);
+            }
+        });
+    }
+
+    #[test]
+    fn an_unreadable_request_to_leave_keeps_a_new_machine_out_and_a_member_in() {
+        with_engine(async |real, seen| {
+            put_file(requests::path::<LeaveRequest>(&real.settings.state_dir), "{");
+            for (record, leaves) in [(&Record::new("lab"), true), (&*seen.record, false)] {
+                let (found, _) = read_requests(real, record);
+                assert_eq!(
+                    (found.leave.is_some(), found.unreadable_leave_request.is_some()),
+                    (leaves, !leaves)
+                );
+            }
+        });
+    }
+
+    #[test]
+    fn each_unreadable_request_is_reported_and_a_notice_counts_only_if_it_is_obeyed() {
+        with_engine(async |real, seen| {
+            put_file(requests::path::<RecoverRequest>(&real.settings.state_dir), "{");
+            put_file(requests::path::<FoldRequest>(&real.settings.state_dir), "{");
+            for obeys in [true, false] {
+                real.settings.healing.leaves_on_notice = obeys;
+                let (found, faults) = read_requests(real, &seen.record);
+                assert!(found.unreadable_request.unwrap().detail.contains("recover.json"));
+                assert!(faults.len() == 1 && faults[0].detail.contains("fold.json"), "{faults:?}");
+                assert_eq!(found.notice.is_some(), obeys);
+            }
+        });
+    }
+
+    #[test]
+    fn only_a_machine_that_has_never_had_data_takes_a_new_name() {
+        with_engine(async |real, seen| {
+            put_file(real.k3s.paths.config(), "node-name: db1\n");
+            let named = Record { node_name: Some("node1".into()), ..Record::new("lab") };
+            for (configured, record, name) in [
+                (Some("other"), &Record::new("lab"), "node1"),
+                (None, &named, "node1"),
+                (None, &*seen.record, "node1"),
+                (None, &Record::new("lab"), "db1"),
+            ] {
+                real.settings.node_name = configured.map(str::to_owned);
+                real.follow_host_name(record);
+                assert_eq!(real.node.name, name);
+            }
+        });
+    }
+
+    #[test]
+    fn a_damaged_state_file_is_a_warning_except_during_an_adoption() {
+        with_engine(async |real, seen| {
+            put_file(state_files::REPAIRS.path(&real.settings.state_dir), "{");
+            for (step, is_reported) in [(AdoptionStep::Done, true), (AdoptionStep::Watching, false)] {
+                let adoption = Some(Adoption { step, sqlite: false, order: 0, failed: None });
+                let warnings =
+                    real.warnings(&seen.peers, &Record { adoption, ..Record::clone(&seen.record) });
+                assert_eq!(warnings.iter().any(|why| why.detail.contains("repairs.json")), is_reported);
+            }
+        });
+    }
+
+    #[test]
+    fn only_a_new_machine_waits_until_its_host_is_checked_for_its_release() {
+        with_engine(async |real, seen| {
+            real.k3s.assume_probe(|_| {});
+            real.host.assume_prepared(Some("v1.33.1+k3s1"));
+            for (record, is_prepared) in [(&*seen.record, true), (&Record::new("lab"), false)] {
+                let host = real.refresh_host(seen.now, &seen.peers, record);
+                assert_eq!((host.prepared, host.is_check_due), (is_prepared, true));
+            }
+        });
     }
 }

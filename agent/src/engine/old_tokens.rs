@@ -309,4 +309,18 @@ mod tests {
         let mut moved = begin(state.path(), NEW, &[]);
         assert_eq!(retired(moved.update(&other, &PeerView::default(), true)), None);
     }
+
+    #[test]
+    fn gossip_gets_new_keys_only_if_the_token_or_the_accepted_one_changes() {
+        let state = tempfile::tempdir().unwrap();
+        let mut tokens = begin(state.path(), OLD, &[]);
+        let [first, second] =
+            ["first", "second"].map(|word| Secret::new(format!("{word}-horse-battery-staple")));
+        for (token, other, is_new) in
+            [(&first, None, true), (&first, None, false), (&first, Some(&second), true)]
+        {
+            tokens.switch_to(token.clone(), other);
+            assert_eq!(tokens.update(&record(1), &PeerView::default(), false).is_some(), is_new);
+        }
+    }
 }

@@ -46,3 +46,37 @@ impl Peers {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use hyper::Request;
+
+    use super::*;
+    use crate::engine::testing::with_engine;
+
+    #[test]
+    fn only_a_changed_claim_gets_the_next_counter_and_a_new_generation_begins_again() {
+        with_engine(async |real, seen| {
+            let own = Claim { owner: real.node.id.clone(), ..seen.peers.live().next().unwrap().clone() };
+            for (generation, api, counter) in [(1, true, 1), (1, true, 1), (1, false, 2), (2, false, 1)] {
+                real.peers.publish(Claim { generation, api: Some(api), ..own.clone() });
+                assert_eq!(real.peers.claim.as_ref().unwrap().counter, counter);
+            }
+        });
+    }
+
+    #[test]
+    fn load_balancers_are_sent_away_from_a_server_that_has_no_api_or_reboots() {
+        with_engine(async |real, seen| {
+            let own = Claim { owner: real.node.id.clone(), ..seen.peers.live().next().unwrap().clone() };
+            for (api, reboots, status) in [(true, false, 200), (false, false, 503), (true, true, 503)] {
+                if reboots {
+                    real.peers.listener.note_reboot();
+                }
+                real.peers.publish(Claim { api: Some(api), ..own.clone() });
+                let answer = real.peers.listener.ready.answer(&Request::get("/ready").body(()).unwrap());
+                assert_eq!(answer.unwrap().status(), status);
+            }
+        });
+    }
+}

@@ -314,3 +314,6 @@ pub(super) async fn start(init: &dyn Init, log: &Path) -> anyhow::Result<()> {
     }
     anyhow::bail!("{} did not start within {} s", reset::SERVICE, START_TIMEOUT.as_secs())
 }
+
+#[cfg(test)]
+mod tests;

@@ -55,3 +55,39 @@ impl RealWorld {
         self.k3s.restart(role, upgrades).await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use muster_core::gossip::PeerView;
+
+    use super::*;
+    use crate::engine::testing::with_engine;
+
+    #[test]
+    fn a_restart_waits_for_clients_that_have_another_machine_and_a_server_withdraws_its_vote_first() {
+        for (role, is_alone, has_clients, outcome, voter) in [
+            (K3sRole::Server, false, true, Outcome::Begun, Some(true)),
+            (K3sRole::Server, false, false, Outcome::Done, None),
+            (K3sRole::Server, true, true, Outcome::Done, None),
+            (K3sRole::Agent, false, false, Outcome::Done, Some(true)),
+        ] {
+            with_engine(async |real, seen| {
+                real.set_unit("inactive");
+                let own = Claim { owner: real.node.id.clone(), ..seen.peers.live().next().unwrap().clone() };
+                real.publish(own).await;
+                if is_alone {
+                    real.hear_peers(PeerView::default());
+                }
+                if has_clients {
+                    real.attract_clients();
+                }
+
+                assert_eq!(real.restart(role, false).await.unwrap(), outcome);
+                let claim = real.peers.claim.as_ref().unwrap();
+                assert_eq!([claim.voter, claim.api, claim.ready], [voter; 3]);
+                let restarted_at = real.read_restarts(seen.now, &seen.record).restarted_at;
+                assert_eq!(restarted_at.is_some(), outcome == Outcome::Done);
+            });
+        }
+    }
+}

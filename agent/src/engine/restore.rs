@@ -400,4 +400,28 @@ mod tests {
             assert_eq!(asked, [is_asked, false], "{newest}, live: {is_live}");
         }
     }
+
+    #[test]
+    fn a_restore_is_final_without_a_bucket_only_if_it_makes_a_copy() {
+        crate::engine::testing::with_engine(async |real, _| {
+            for (folder, is_final) in [(Some("a cluster"), false), (None, true)] {
+                assert_eq!(real.finalize_restore_right(BACKUP, folder).await == Outcome::Done, is_final);
+                assert_eq!(real.reset.sealed_backup.as_deref(), is_final.then_some(BACKUP));
+            }
+        });
+    }
+
+    #[test]
+    fn the_settings_of_a_backup_stay_only_once_its_cluster_is_approved() {
+        crate::engine::testing::with_engine(async |real, seen| {
+            for (data, stay) in [(Data::None, false), (seen.record.data.clone(), true)] {
+                real.edit_record(|record| {
+                    (record.certificate, record.data) = (seen.record.certificate.clone(), data)
+                });
+                real.reset.settings = Some(real.settings.k3s.clone());
+                real.follow_restored_settings().unwrap();
+                assert_eq!(real.reset.settings.is_some(), stay);
+            }
+        });
+    }
 }

@@ -124,3 +124,6 @@ impl RealWorld {
         Ok(Some(flags.encrypts))
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -539,9 +539,13 @@ fn network(address: IpAddr) -> Arc<dyn Network> {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::config::discovery::{Cidr, DnsSettings, SweepSettings};
+    use muster_core::founding::testing::certificate;
+    use muster_core::gossip::Role;
     use muster_core::identity::GroupToken;
 
     use super::*;
+    use crate::engine::testing::{put_file, with_engine};
 
     #[test]
     fn the_host_name_does_not_replace_a_name_in_a_file_that_does_not_parse() {
@@ -590,5 +594,66 @@ mod tests {
             let text = fs::read_text(&state.path().join("ledger.json")).unwrap().unwrap();
             assert!(text.contains(&format!(r#"{{\"version\":{version},"#)), "not version {version}");
         }
+    }
+
+    #[test]
+    fn peers_are_expected_at_the_seeds_and_in_the_networks_that_are_swept() {
+        let mut settings = muster_core::config::testing::settings(&[]);
+        let seed = SocketAddr::from(([10, 0, 0, 2], 7846));
+        // An address needs no resolver.
+        settings.seeds = vec![Seed::Address(seed), Seed::Name("10.0.0.3".into(), 7000)];
+        for (founders, awaited) in [(1, &[][..]), (2, &["10.0.0.3"])] {
+            settings.founders = founders;
+            let hints = find_peer_hints(&settings);
+            assert_eq!((hints.addresses, hints.resolved), (vec![seed], vec![([10, 0, 0, 3], 7000).into()]));
+            assert_eq!(hints.names, awaited);
+        }
+
+        settings.seeds.clear();
+        let network = SweepNetwork::Explicit(Cidr::containing("10.1.0.0/24").unwrap());
+        settings.discovery.sweep = Some(SweepSettings { networks: vec![network], rate: 1 });
+        settings.discovery.dns = Some(DnsSettings { names: vec!["10.0.0.4".into()], servers: Vec::new() });
+        let hints = find_peer_hints(&settings);
+        assert_eq!(hints.resolved, [([10, 0, 0, 4], settings.gossip_port).into()]);
+        assert_eq!((hints.networks, hints.names.len()), (vec![([10, 1, 0, 0].into(), 24)], 0));
+    }
+
+    #[test]
+    fn each_lack_of_an_address_has_its_own_advice() {
+        assert_eq!(explain_no_address(&AddressError::NoRoute).rule, Rule::NoDefaultRoute);
+        assert!(explain_no_address(&AddressError::Late("eth1".into())).next.contains("interface is up"));
+        assert!(explain_no_address(&AddressError::Unreadable("denied".into())).next.contains("looks again"));
+    }
+
+    #[test]
+    fn a_member_keeps_its_name_and_does_not_start_while_the_file_with_it_is_unreadable() {
+        with_engine(async |real, _| {
+            let (settings, config) =
+                (Settings { node_name: None, ..real.settings.clone() }, real.k3s.paths.config());
+            let named = Settings { node_name: Some("Set".into()), ..settings.clone() };
+            put_file(&config, "node-name: db1\n");
+            assert_eq!([&settings, &named].map(|one| choose_name(one).unwrap()), ["db1", "set"]);
+
+            fs::remove(&config).unwrap();
+            fs::create_directory(&config, 0o700).unwrap();
+            assert_eq!(choose_name(&named).unwrap(), "set");
+            real.edit_record(|record| {
+                record.certificate = Some(certificate(2));
+                record.data = Data::member(Role::Server, &certificate(2));
+                record.node_name = Some("kept".into());
+            });
+            assert!(choose_name(&named).is_err());
+
+            fs::remove_tree(&config).unwrap();
+            assert_eq!(choose_name(&settings).unwrap(), "kept");
+        });
+    }
+
+    #[test]
+    fn a_second_muster_on_the_same_ledger_is_told_so() {
+        with_engine(async |real, _| {
+            assert_eq!(open_ledger(&real.settings).err().unwrap().rule, Rule::AlreadyRunning);
+            assert!(directory_keys(&real.settings).is_some());
+        });
     }
 }

@@ -90,3 +90,42 @@ impl Sensor for Search {
         SEARCH_INTERVAL
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use muster_core::config::StoreSettings;
+    use muster_core::config::testing::restoring_store;
+    use muster_core::decide::testing::alone;
+
+    use super::*;
+    use crate::engine::testing::{Idle, Machine, build_database, put_file, reply};
+
+    #[test]
+    fn the_bucket_is_unknown_until_it_answers_and_a_denial_matters_only_for_automatic_restores() {
+        for restores_automatically in [true, false] {
+            let machine =
+                Machine::new(Idle(|_, _| Some(reply(403, "<Error><Code>AccessDenied</Code></Error>"))));
+            machine.call_engine(async |real, member| {
+                assert!(real.backups.read(&real.settings).is_absent(), "there is no bucket");
+                let credentials = real.k3s.paths.root.join("key");
+                put_file(&credentials, "aws_access_key_id = AKID\naws_secret_access_key = secret\n");
+                let settings = &mut real.settings;
+                settings.backups.store = Some(StoreSettings {
+                    endpoint: Some("https://store.invalid".into()),
+                    credentials: Some(credentials),
+                    restores_automatically,
+                    ..restoring_store()
+                });
+                let mut store = BackupStore::new(settings, &real.http, &real.wake);
+                store.update_search(member, settings);
+                assert!(!store.search.is_running() && store.read(settings).is_unknown());
+
+                store.update_search(&alone(settings), settings);
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                assert_eq!(store.read(settings).is_unknown(), restores_automatically);
+                settings.k3s.datastore = Some(build_database());
+                assert!(store.read(settings).is_absent());
+            });
+        }
+    }
+}

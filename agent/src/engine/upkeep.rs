@@ -111,3 +111,32 @@ impl RealWorld {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use muster_core::decide::heal::LeaveRequest;
+    use muster_core::decide::testing::view;
+
+    use super::*;
+    use crate::engine::testing::with_engine;
+
+    #[test]
+    fn a_machine_that_gossip_lists_as_removed_asks_to_leave() {
+        with_engine(async |real, seen| {
+            let mut removed = seen.clone();
+            view(&mut removed).removed.insert(real.node.id.clone());
+            for (seen, leaves) in [(seen, false), (&removed, true)] {
+                real.save_facts(seen);
+                assert_eq!(requests::read::<LeaveRequest>(&real.settings.state_dir).yes().is_some(), leaves);
+            }
+        });
+    }
+
+    #[test]
+    fn a_member_remembers_the_key_with_which_it_gossips() {
+        with_engine(async |real, seen| {
+            real.update_drivers(seen);
+            assert!(crate::engine::old_tokens::FILE.path(&real.settings.state_dir).exists());
+        });
+    }
+}

@@ -255,7 +255,11 @@ pub(super) mod stories;
 
 #[cfg(test)]
 mod tests {
+    use muster_core::decide::testing::address;
+    use muster_core::founding::testing::certificate;
+
     use super::*;
+    use crate::engine::testing::{Idle, Machine, reply};
 
     #[test]
     fn a_later_program_that_was_installed_by_hand_ends_the_upgrade() {
@@ -280,5 +284,52 @@ mod tests {
         assert!(read_if_sum_matches(&file, &sum).is_some());
         fs::write_atomic(&file, b"another program", 0o600).unwrap();
         assert_eq!(read_if_sum_matches(&file, &sum), None);
+    }
+
+    fn build_release(version: &str, programs: &[(&str, &str)]) -> MusterRelease {
+        let sums = programs.iter().map(|(arch, program)| ((*arch).to_owned(), sum_of(program.as_bytes())));
+        let cluster = certificate(2).cluster_id.clone();
+        MusterRelease { number: 1, version: version.into(), cluster, sums: sums.collect() }
+    }
+
+    #[test]
+    fn only_a_program_with_the_right_checksum_is_kept_and_only_this_architecture_must_succeed() {
+        let here = Arch::here().unwrap().to_string();
+        for (own, other, has_own) in [("served", "missing", true), ("missing", "served", false)] {
+            let machine = Machine::new(Idle(|_, request| {
+                Some(reply(200, if request.uri().host()? == "10.0.0.2" { "damaged" } else { "served" }))
+            }));
+            let state_dir = machine.with_story(|_, outside| outside.paths.state_dir.clone());
+            let release = build_release("9.0.0", &[(&here, own), ("other", other)]);
+            let from = [2, 3].map(|number| SocketAddr::new(address(number), 7846)).into();
+            let download = Download { http: Arc::default(), state_dir: state_dir.clone(), from };
+
+            let progress = machine.call_api(async |_| download.run(release.clone()).await);
+            assert_eq!(progress.cause.contains("has no file with its checksum"), !has_own, "{progress:?}");
+            assert_eq!(read_stored_program(&state_dir, &release).is_some(), has_own);
+            assert_eq!(fs::known_names(&state_dir.join(DIRECTORY)), Known::Yes(vec![sum_of(b"served")]));
+        }
+    }
+
+    #[test]
+    fn a_machine_that_has_skipped_an_upgrade_is_done_once_it_runs_that_version() {
+        crate::engine::testing::with_engine(async |real, seen| {
+            let state_dir = &real.context().settings.state_dir.clone();
+            for (version, stage) in
+                [("9.0.0", MusterStage::Skipped), (env!("CARGO_PKG_VERSION"), MusterStage::Done)]
+            {
+                requests::save(
+                    state_dir,
+                    &build_release(version, &[]).into_progress(MusterStage::Skipped, ""),
+                )
+                .unwrap();
+                assert_eq!(read_progress(state_dir, &seen.record).unwrap().stage, stage);
+                assert_eq!(read_progress(state_dir, &Record::new("lab")), None);
+            }
+            assert!(matches!(
+                classify_installation(&build_release("9.0.0", &[])),
+                Installed::OtherArchitecture
+            ));
+        });
     }
 }

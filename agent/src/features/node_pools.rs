@@ -156,3 +156,6 @@ impl Driver for PoolDriver {
 
 #[cfg(test)]
 mod stories;
+
+#[cfg(test)]
+mod tests;

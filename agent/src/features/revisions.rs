@@ -460,3 +460,6 @@ impl RevisionDriver {
 
 #[cfg(test)]
 mod stories;
+
+#[cfg(test)]
+mod tests;

@@ -1,13 +1,16 @@
 //! Requests to the Kubernetes API that no driver's story makes.
 
 mod network;
+mod protection;
 mod rebind;
+mod test_pod;
 
 use muster_core::engine::{ClusterOps, NodeChange};
 use muster_core::k3s::K3sRole;
 use muster_core::status::UpgradePlans;
 use muster_core::types::labels::{CORDONED, DESTROYED, ORDER, OUT_OF_SERVICE};
 use muster_core::types::{Known, NodeReady};
+use muster_features::add_ons::AddOn;
 use muster_kube::reports::ReportKind;
 use muster_kube::workloads;
 use serde_json::{Value, json};
@@ -189,5 +192,77 @@ fn the_end_of_an_order_lifts_only_a_cordon_of_muster() {
         let node = change_node(&machine, NodeChange::ClearOrderAndCordon);
         assert_eq!(node["spec"]["unschedulable"] == true, stays_cordoned);
         assert_eq!(node["metadata"]["labels"], json!({}));
+    }
+}
+
+#[test]
+fn a_large_answer_is_read_and_a_refusal_is_no_absence() {
+    let large = json!({ "metadata": { "annotations": { "note": "x".repeat(100_000) } } });
+    let lease = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/muster";
+    let kubelets = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/node2";
+    store([NODE, lease, kubelets].map(|path| (path, large.clone()))).call_api(async |api| {
+        let node = api.node("node2").await.required("").unwrap();
+        assert!(api.lease("muster").await.yes().is_some());
+        assert_eq!(api.list_kubelet_leases().await.unwrap().len(), 1);
+        assert_eq!(api.count("/api/v1/nodes").await, Known::Yes(3));
+        api.uncordon("node2", &node.uid).await.unwrap();
+        assert!(api.delete_node("node2", &node.uid).await.unwrap());
+    });
+
+    let machine = Machine::new(Idle(|_, _| Some(reply(403, json!({ "items": [], "reason": "NotFound" })))));
+    machine.call_api(async |api| {
+        assert!(api.count("/api/v1/nodes").await.is_unknown());
+        let unread = api.lease("muster").await.into_result().unwrap_err();
+        assert!(unread.cause.contains("403"), "{unread}");
+    });
+}
+
+#[test]
+fn only_a_gateway_crd_of_the_user_is_found() {
+    const CRD: &str =
+        "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/httproutes.gateway.networking.k8s.io";
+    for (release, found) in [("traefik-crd", None), ("envoy", CRD.rsplit('/').next())] {
+        let annotations =
+            json!({ "meta.helm.sh/release-name": release, "meta.helm.sh/release-namespace": "kube-system" });
+        let machine = store([(CRD, json!({ "metadata": { "annotations": annotations } }))]);
+        assert_eq!(machine.call_api(async |api| api.find_users_gateway_crd().await).unwrap(), found);
+    }
+}
+
+#[test]
+fn an_add_on_is_read_with_its_own_pods_and_with_what_a_user_has_added() {
+    let labels = json!({ "k8s-app": "kube-dns" });
+    let deployment = json!({
+        "metadata": { "annotations": { "objectset.rio.cattle.io/owner-name": "coredns" } },
+        "spec": { "selector": { "matchLabels": labels }, "template": { "metadata": { "labels": labels } } },
+    });
+    let pod = |status: Value| json!({ "metadata": { "labels": labels }, "status": status });
+    let unplaced =
+        json!({ "conditions": [{ "type": "PodScheduled", "status": "False", "reason": "Unschedulable" }] });
+    for (budget, target, is_users) in [("muster-coredns", "shop", false), ("mine", "coredns", true)] {
+        let machine = store([
+            ("/api/v1/namespaces/kube-system", json!({})),
+            ("/apis/apps/v1/namespaces/kube-system/deployments/coredns", deployment.clone()),
+            (
+                "/apis/autoscaling/v1/namespaces/kube-system/horizontalpodautoscalers/any",
+                json!({ "spec": { "scaleTargetRef": { "name": target } } }),
+            ),
+            ("/api/v1/namespaces/kube-system/pods/waiting", pod(unplaced.clone())),
+            ("/api/v1/namespaces/kube-system/pods/ended", pod(json!({ "phase": "Failed" }))),
+            ("/api/v1/namespaces/kube-system/pods/other", json!({})),
+        ]);
+        let path = format!("/apis/policy/v1/namespaces/kube-system/poddisruptionbudgets/{budget}");
+        machine.with_story(|_, outside| outside.api.put(&path, json!({ "spec": { "selector": {} } })));
+
+        let seen = machine.call_api(async |api| api.read_add_ons().await.unwrap()).seen.add_ons.remove(0);
+        assert_eq!((seen.add_on, seen.is_rolling_out, seen.has_stop_delay), (AddOn::CoreDns, false, false));
+        assert_eq!(
+            (seen.is_autoscaled, seen.has_users_budget, seen.has_budget),
+            (is_users, is_users, !is_users)
+        );
+        assert_eq!(
+            Vec::from_iter(seen.pods.iter().map(|pod| (&*pod.name, pod.is_unschedulable))),
+            [("waiting", true)]
+        );
     }
 }

@@ -108,9 +108,11 @@ pub(crate) fn node_seen(node: &NodeInfo) -> NodeSeen {
 #[cfg(test)]
 mod tests {
     use muster_core::types::labels::OUT_OF_SERVICE;
+    use muster_core::types::{Known, NodeReady};
     use muster_kube::objects::node::Taint;
 
     use super::*;
+    use crate::engine::testing::{Idle, Machine};
 
     #[test]
     fn a_node_may_hold_volumes_until_its_pods_are_read_or_it_is_out_of_service() {
@@ -136,5 +138,62 @@ mod tests {
         assert_eq!(count_node_capacity("10.42.0.0/16,fd42::/48", &ranges), Some(256));
         assert_eq!(count_node_capacity("10.42.0.0/16,fd42::/60", &ranges), Some(16));
         assert_eq!(count_node_capacity("10.42.0.0/16", &[]), None);
+    }
+
+    fn build_silent(name: &str, role: &str) -> NodeInfo {
+        let ready = Known::Yes(NodeReady::Unheard("no heartbeat".into()));
+        NodeInfo {
+            name: name.into(),
+            uid: name.into(),
+            ready,
+            roles: vec![role.into()],
+            ..NodeInfo::default()
+        }
+    }
+
+    #[test]
+    fn the_census_lists_silent_nodes_and_reads_their_pods_only_if_they_may_be_deleted() {
+        let nodes = [
+            NodeInfo { ready: Known::Yes(NodeReady::Ready), ..build_silent("ready", "worker") },
+            NodeInfo { is_being_deleted: true, ..build_silent("deleted", "worker") },
+            build_silent("silent", "worker"),
+        ];
+        Machine::new(Idle(|_, _| None)).call_api(async |api| {
+            for deletes in [false, true] {
+                let census = take_census(api, &nodes, deletes, "", clock::now()).await;
+                let silent = census.silent.iter().map(|node| (&*node.name, node.volume_state.has_volumes));
+                assert_eq!((census.names.len(), Vec::from_iter(silent)), (3, vec![("silent", !deletes)]));
+            }
+        });
+    }
+
+    #[test]
+    fn only_the_pods_of_a_silent_server_are_read_and_only_twice_a_minute() {
+        let server = build_silent("node2", "etcd");
+        let ready = NodeInfo { ready: Known::Yes(NodeReady::Ready), ..server.clone() };
+        let freed =
+            NodeInfo { taints: vec![Taint::new(OUT_OF_SERVICE, None, "NoExecute")], ..server.clone() };
+        let agent = build_silent("node4", "worker");
+        let machine = Machine::new(Idle(|_, _| None));
+        machine.call_api(async |api| {
+            let mut servers = SilentServers::default();
+            for (seconds, node, is_read, has_volumes) in [
+                (0, &agent, false, true),
+                (0, &ready, false, true),
+                (0, &freed, false, false),
+                (0, &server, true, false),
+                (29, &server, false, false),
+                (1, &server, true, false),
+            ] {
+                tokio::time::sleep(Duration::from_secs(seconds)).await;
+                let seen = servers.inspect(api, node).await;
+                let requests = machine.with_story(|_, outside| std::mem::take(&mut outside.requests));
+                assert_eq!(
+                    (!requests.is_empty(), seen.volume_state.has_volumes),
+                    (is_read, has_volumes),
+                    "{node:?}"
+                );
+            }
+        });
     }
 }

@@ -51,6 +51,7 @@ fn accept_order(order: &str, own_id: &str, state_dir: &Path) -> anyhow::Result<(
 
 #[cfg(test)]
 mod tests {
+    use muster_core::founding::testing::id;
     use muster_kube::orders::write_leave_order as order;
 
     use super::*;
@@ -94,5 +95,19 @@ mod tests {
         assert!(
             !is_obeyed(&order("b2", "node1", 10, false), state.path()) && !is_obeyed("true", state.path())
         );
+    }
+
+    #[test]
+    fn a_removed_machine_leaves_and_keeps_a_request_that_it_has_already() {
+        let state = tempfile::tempdir().unwrap();
+        let read_reason =
+            || requests::read::<LeaveRequest>(state.path()).required("no request").unwrap().reason;
+        obey_removal(state.path()).unwrap();
+        assert_eq!(read_reason(), "muster remove");
+
+        let annotations = [(LEAVE.to_owned(), order(id(1).as_str(), "node2", 10, false))].into();
+        accept(&NodeInfo { annotations, ..NodeInfo::default() }, &id(1), state.path()).unwrap();
+        obey_removal(state.path()).unwrap();
+        assert_eq!(read_reason(), "muster remove on node2");
     }
 }

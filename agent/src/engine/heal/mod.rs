@@ -106,3 +106,39 @@ fn to_own_node(node: &NodeInfo) -> OwnNode {
         order: node.labels.get(ORDER).and_then(|word| Order::read(word)),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use muster_core::decide::testing::address;
+
+    use super::*;
+    use crate::engine::k3s::testing::node_of;
+    use crate::engine::testing::with_engine;
+
+    #[test]
+    fn a_node_has_its_identity_only_once_it_is_fully_marked() {
+        let mut node = NodeInfo::default();
+        node.annotations.extend([(IDENTITY.into(), "a1".into()), (INSTANCE.into(), "aws:///a/i-1".into())]);
+        node.labels.insert(ORDER.into(), "reboot".into());
+        let own = to_own_node(&node);
+        assert_eq!(
+            (own.identity, own.instance, own.order),
+            (None, Some("aws:///a/i-1".into()), Some(Order::Reboot))
+        );
+
+        node.annotations.insert(SCALE_DOWN_DISABLED.into(), "true".into());
+        assert_eq!(to_own_node(&node).identity.as_deref(), Some("a1"));
+    }
+
+    #[test]
+    fn healing_learns_of_the_own_node_and_of_peers_from_which_no_datagram_has_come() {
+        with_engine(async |real, seen| {
+            real.k3s.assume_probe(|facts| node_of(facts).has_ignored_promotion = true);
+            let found =
+                real.read_healing(seen.now, &seen.record, &seen.peers, &seen.k3s, Requests::default()).await;
+            assert!(found.has_unprotected_promotion && found.tombstone.is_absent() && found.trial.is_some());
+            assert_eq!(found.wal, Known::Yes(()));
+            assert_eq!(Vec::from_iter(found.unproven_addresses), [address(2), address(3)]);
+        });
+    }
+}

@@ -168,4 +168,18 @@ mod tests {
             "this machine, when it was a worker"
         );
     }
+
+    #[test]
+    fn a_duplicate_is_reported_for_as_long_as_it_lives() {
+        let hashes = IdentityHashes { id: None, uuid: Some(1), mac: None };
+        let mut duplicates = Duplicates { hashes, logged: Vec::new() };
+        for live in [true, true, false] {
+            let mut peer = muster_core::gossip::testing::peer(2, [10, 0, 0, 2].into(), live);
+            peer.claim_mut().identity_hashes = hashes;
+            let mut view = PeerView::default();
+            view.peers.insert(peer.claim.owner.clone(), peer);
+            let found = duplicates.detect([10, 0, 0, 1].into(), &view);
+            assert_eq!(found.iter().any(|why| why.rule == Rule::ProductUuidShared), live);
+        }
+    }
 }

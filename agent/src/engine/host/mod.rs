@@ -449,4 +449,108 @@ mod tests {
         host.last_pass.tolerated = host.hazards.output.peek(Clone::clone);
         assert_eq!(count(&host, lacking), 1);
     }
+
+    const RELEASE: &str = "v1.36.3+k3s1";
+
+    fn build_prepared() -> Host {
+        let mut host = Host::new(watch::channel(Arc::default()).1, &Arc::default());
+        host.assume_prepared(Some(RELEASE));
+        host.last_pass.ended_at = Instant::from_secs(1_000);
+        host
+    }
+
+    fn build_fault() -> Vec<Why> {
+        vec![Why::new(Rule::HostPreparationFailed, "", "")]
+    }
+
+    #[test]
+    fn the_worse_a_fault_is_the_sooner_the_host_is_checked_again() {
+        type Change = fn(&mut Pass);
+        let cases: [(Change, Option<u64>); 5] = [
+            (|_| {}, None),
+            (|pass| pass.seen.blocks_all = build_fault(), Some(2)),
+            (|pass| pass.seen.blocks_server = build_fault(), Some(2)),
+            (|pass| pass.wanted.open_firewall = true, Some(20)),
+            (|pass| pass.tolerated = build_fault(), Some(60)),
+        ];
+        for (change, seconds) in cases {
+            let mut host = build_prepared();
+            change(&mut host.last_pass);
+            assert_eq!((0..100).find(|age| host.is_due(Instant::from_secs(1_000 + age), None)), seconds);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_longer_shutdown_makes_a_pass_due_unless_one_is_running() {
+        let mut host = build_prepared();
+        for (period, is_due) in [(DEFAULT_SHUTDOWN_GRACE / 2, false), (DEFAULT_SHUTDOWN_GRACE * 2, true)] {
+            host.follow_shutdown_period(period);
+            assert_eq!(host.is_due(Instant::ZERO, None), is_due);
+        }
+        host.job.begin(&Arc::default(), std::future::pending());
+        assert!(!host.is_due(Instant::ZERO, None));
+    }
+
+    #[test]
+    fn k3s_is_restarted_only_into_a_release_for_which_the_host_is_fit() {
+        let mut host = build_prepared();
+        assert_eq!(host.find_host_blocker(RELEASE), None);
+        assert!(host.find_host_blocker("v1.37.1+k3s1").unwrap().contains("has been checked"));
+        host.last_pass.has_old_cgroups = true;
+        assert!(host.find_host_blocker(RELEASE).unwrap().contains("would not start"));
+
+        assert!(host.profile().unwrap().k3s_runs);
+        host.last_pass.seen.prepared = false;
+        assert_eq!(host.profile(), None);
+    }
+
+    #[test]
+    fn a_pass_sorts_its_findings_by_what_they_block() {
+        let tree = muster_host::testing::copy_of("debian-12.cloud-vm.by-hand");
+        muster_host::testing::put(
+            tree.path(),
+            "/etc/iptables/rules.v4",
+            "*filter\n-A INPUT -j DROP\nCOMMIT\n",
+        );
+        let facts = muster_host::probe_as(&muster_host::Tree::new(tree.path()), muster_host::Scope::Live);
+        for open_firewall in [false, true] {
+            let wanted = HostRequirements { open_firewall, ..HostRequirements::default() };
+            let plan = muster_host::plan(&facts, &wanted);
+            let pass = build_pass(&plan, list_tolerated_faults(&plan, &wanted));
+            assert!(pass.seen.prepared && !pass.has_old_cgroups);
+            let rule = pass.seen.firewall.as_ref().map(|why| &*why.rule);
+            assert_eq!(
+                rule,
+                (!open_firewall).then_some("host.firewall"),
+                "a tolerated one is reported already"
+            );
+        }
+
+        let mut plan = muster_host::plan(&facts, &HostRequirements::default());
+        let mut finding = plan.findings.remove(0);
+        finding.row = "cgroup.version".into();
+        (finding.blocks, finding.verdict) = (Blocks::Server, muster_host::HostVerdict::Missing);
+        plan.findings = vec![finding];
+        let pass = build_pass(&plan, Vec::new());
+        assert_eq!(
+            (pass.seen.blocks_all.len(), pass.seen.blocks_server.len(), pass.has_old_cgroups),
+            (0, 1, true)
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_finished_pass_is_collected_and_starts_the_sensors() {
+        let mut host = Host::new(watch::channel(Arc::default()).1, &Arc::default());
+        let settings = muster_core::config::testing::settings(&[]);
+        host.run_probes(&settings);
+        assert_eq!((host.class(), host.ports.is_running()), (1, false));
+
+        let pass = Pass { tolerated: build_fault(), ..build_prepared().last_pass };
+        host.job.begin(&host.wake, async { JobResult { pass, measurements: None } });
+        host.wake.notified().await;
+        host.refresh(Instant::ZERO);
+        host.run_probes(&settings);
+        assert_eq!(host.warnings(), build_fault());
+        assert!(host.ports.is_running() && host.hazards.is_running() && !host.disk.is_running());
+    }
 }

@@ -210,7 +210,11 @@ impl Sensor for DiskSensor {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::types::Rule;
+
     use super::*;
+    use crate::engine::tasks::Probe;
+    use crate::engine::testing::with_engine;
 
     #[test]
     fn a_disk_is_checked_early_only_when_its_space_is_back() {
@@ -229,5 +233,53 @@ mod tests {
         };
         assert!(is_due(1, SPACE_INTERVAL) && is_due(0, DISK_INTERVAL));
         assert!(!is_due(u64::MAX, SPACE_INTERVAL) && !is_due(0, SPACE_INTERVAL));
+    }
+
+    #[test]
+    fn a_disk_is_read_often_while_its_space_is_short() {
+        with_engine(async |real, _| {
+            let mut measurements = SlowCheckResults {
+                measured: Known::Absent,
+                disk_free_mib: Known::Yes(100),
+                largest: Vec::new(),
+                clock: Known::Absent,
+                peers: Vec::new(),
+                paths: Vec::new(),
+                certificates: Known::Absent,
+            };
+            let output = Probe::<DiskSensor>::new(&real.wake).output;
+            for (minimum, interval) in [(100, DISK_INTERVAL), (u64::MAX, SPACE_INTERVAL)] {
+                real.settings.host.limits.min_disk_free_mib = minimum;
+                assert_eq!(DiskSensor::new(&real.settings, &measurements).read(&output).await, interval);
+                assert_eq!(output.peek(Clone::clone), None, "no check is due");
+            }
+
+            measurements.disk_free_mib = Known::Absent;
+            let mut sensor = DiskSensor::new(&real.settings, &measurements);
+            tokio::time::sleep(DISK_INTERVAL).await;
+            assert_eq!(sensor.read(&output).await, SPACE_INTERVAL);
+            assert!(output.peek(Clone::clone).unwrap().disk_free_mib.yes().is_some());
+        });
+    }
+
+    #[test]
+    fn a_machine_that_is_no_member_has_no_hazards_and_tests_its_ports_often() {
+        with_engine(async |real, seen| {
+            let wanted = HostRequirements::default();
+            let output = Probe::<HazardSensor>::new(&real.wake).output;
+            output.publish(vec![Why::new(Rule::HostPreparationFailed, "", "")]);
+            let mut hazards = HazardSensor::new(&real.settings, &wanted);
+            assert_eq!(hazards.read(&output).await, HAZARD_INTERVAL);
+            assert!(hazards.wanted.k3s_runs && output.peek(Vec::is_empty));
+
+            let output = Probe::<PortSensor>::new(&real.wake).output;
+            let mut ports = PortSensor::new(&real.settings, &wanted, watch::channel(Arc::default()).1);
+            assert_eq!(ports.read(&output).await, PROBE_INTERVAL);
+            real.edit_record(|record| {
+                record.certificate.clone_from(&seen.record.certificate);
+                record.data = seen.record.data.clone();
+            });
+            assert_eq!(ports.read(&output).await, HOST_SLOW_INTERVAL);
+        });
     }
 }

@@ -376,8 +376,12 @@ fn describe_progress(progress: &Progress) -> String {
 #[cfg(test)]
 mod tests {
     use muster_core::types::Rule;
+    use ring::digest::{SHA256, digest};
+    use tokio::time::sleep;
 
     use super::*;
+    use crate::engine::k3s::testing::{RELEASE, build_program};
+    use crate::engine::testing::{is_woken, put_file, with_engine};
 
     fn no_peers() -> Peers {
         watch::Sender::default().subscribe()
@@ -461,5 +465,142 @@ mod tests {
         assert_eq!(fetch.settings_for(&trusting, "v1.34.2+k3s1").sources, sources);
         assert_eq!(fetch.settings_for(&pinned, &pinned.version).sources, sources);
         assert_eq!(fetch.settings_for(&pinned, "v1.34.2+k3s1").sources, sources[..1]);
+    }
+
+    const NEWER: &str = "v1.37.1+k3s1";
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Settings whose only source is a file with this release.
+    fn offer(paths: &Paths, release: &str) -> K3sSettings {
+        let (file, program) = (paths.root.join("opt/k3s"), build_program(release));
+        put_file(&file, &program);
+        K3sSettings {
+            version: release.into(),
+            sources: vec![BinarySource::Path(file)],
+            sha256: Some(hex::encode(digest(&SHA256, &program))),
+            ..muster_k3s::testing::settings()
+        }
+    }
+
+    async fn finish(fetch: &mut Fetch) -> Binary {
+        assert!(fetch.is_busy());
+        fetch.wake.notified().await;
+        let binary = fetch.binary(clock::now());
+        assert!(!fetch.is_busy());
+        binary
+    }
+
+    #[test]
+    fn an_installation_keeps_the_running_binary_and_a_preparation_leaves_it_in_place() {
+        for (goal, in_place, beside) in [
+            (BinaryGoal::Install(NEWER.into()), NEWER, RELEASE),
+            (BinaryGoal::Prepare(NEWER.into()), RELEASE, NEWER),
+        ] {
+            with_engine(async |real, _| {
+                let paths = &real.k3s.paths;
+                put_file(&paths.binary, build_program(RELEASE));
+                let mut fetch = Fetch::new(Arc::default(), no_peers());
+                fetch.set_goal(goal);
+                fetch.begin(&offer(paths, NEWER), paths, Some(RELEASE.into()));
+                assert_eq!(fetch.staged_release(), None);
+                assert_eq!(finish(&mut fetch).await, Binary::Ready);
+
+                let read = |path: &Path| fs::read(path).unwrap().unwrap();
+                assert_eq!(read(&paths.binary), build_program(in_place));
+                assert_eq!(read(&kept::path(&paths.binary, beside)), build_program(beside));
+                assert_eq!(fetch.staged_release(), (beside == NEWER).then_some(NEWER));
+                assert!(!fetch.has_replaced_broken.load(Ordering::Relaxed));
+            });
+        }
+    }
+
+    #[test]
+    fn only_the_replacement_of_a_binary_that_cannot_run_counts_as_a_repair() {
+        for (installed, is_repair) in [(None, false), (Some("half a binary"), true)] {
+            with_engine(async |real, _| {
+                let paths = &real.k3s.paths;
+                put_file(&paths.muster, "");
+                if let Some(content) = installed {
+                    put_file(&paths.binary, content);
+                }
+                let mut fetch = Fetch::new(Arc::default(), no_peers());
+                fetch.begin(&offer(paths, RELEASE), paths, None);
+                assert_eq!(finish(&mut fetch).await, Binary::Ready);
+                assert_eq!(fetch.has_replaced_broken.load(Ordering::Relaxed), is_repair);
+            });
+        }
+    }
+
+    #[test]
+    fn the_backoff_doubles_up_to_a_minute_and_a_new_offer_ends_it() {
+        with_engine(async |real, _| {
+            let (settings, paths) = (muster_k3s::testing::settings(), &real.k3s.paths);
+            let is_due_in = |fetch: &mut Fetch, delay| {
+                matches!(fetch.binary(clock::now() + delay), Binary::Failed { is_due: true, .. })
+            };
+            let mut fetch = Fetch::new(Arc::default(), no_peers());
+            fetch.set_goal(BinaryGoal::Prepare(NEWER.into()));
+            for seconds in [2, 4, 8, 16, 32, 60] {
+                fetch.begin(&settings, paths, None);
+                finish(&mut fetch).await;
+                assert!(
+                    !is_due_in(&mut fetch, (seconds - 1) * SECOND) && is_due_in(&mut fetch, seconds * SECOND)
+                );
+            }
+            assert_eq!(fetch.release_being_staged(), None);
+
+            for (offered, is_due) in [(RELEASE, false), (NEWER, true)] {
+                fetch.retry_if(|release| release == offered);
+                assert_eq!(is_due_in(&mut fetch, Duration::ZERO), is_due);
+            }
+        });
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_another_release_cancels_a_running_attempt() {
+        for (goal, is_cancelled) in [
+            (BinaryGoal::Install(NEWER.into()), true),
+            (BinaryGoal::Prepare(RELEASE.into()), false),
+            (BinaryGoal::First(NEWER.into()), false),
+            (BinaryGoal::Keep(None), false),
+        ] {
+            let mut fetch = Fetch::new(Arc::default(), no_peers());
+            (fetch.binary, fetch.version) = (Binary::Fetching { progress: String::new() }, RELEASE.into());
+            fetch.job.begin(&Arc::default(), std::future::pending());
+            fetch.set_goal(goal);
+            fetch.note_binary_missing();
+            assert_eq!(is_woken(&fetch.cancel_signal).await, is_cancelled, "{:?}", fetch.goal);
+            assert!(matches!(fetch.binary, Binary::Fetching { .. }));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_attempt_that_ends_with_another_release_or_without_a_result_is_repeated() {
+        let finish_with = async |release: Option<&'static str>| {
+            let mut fetch = Fetch::new(Arc::default(), no_peers());
+            fetch.set_goal(BinaryGoal::Install(NEWER.into()));
+            fetch.binary = Binary::Fetching { progress: String::new() };
+            fetch.job.begin(&Arc::default(), async move { Ok(Some(release.expect("a bug").to_owned())) });
+            sleep(SECOND).await;
+            fetch.binary(Instant::ZERO)
+        };
+        assert_eq!(finish_with(Some(NEWER)).await, Binary::Ready);
+        assert_eq!(finish_with(Some(RELEASE)).await, Binary::Wanted);
+        assert!(matches!(finish_with(None).await, Binary::Failed { .. }));
+    }
+
+    #[test]
+    fn the_progress_has_a_share_only_if_the_size_is_known() {
+        let download =
+            |total| Progress { source: "a mirror".into(), done: 20 << 20, total, wait_reason: None };
+        for (progress, text) in [
+            (download(Some(80 << 20)), "20 of 80 MiB (25 %) from a mirror"),
+            (download(Some(0)), "20 MiB from a mirror"),
+            (download(None), "20 MiB from a mirror"),
+            (Progress { wait_reason: Some("waits for node2".into()), ..download(None) }, "waits for node2"),
+            (Progress::default(), "looking for k3s"),
+        ] {
+            assert_eq!(describe_progress(&progress), text);
+        }
     }
 }

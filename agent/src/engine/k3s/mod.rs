@@ -11,7 +11,7 @@ mod sharing;
 pub(super) mod supervisors;
 mod sync;
 #[cfg(test)]
-mod testing;
+pub(super) mod testing;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -473,3 +473,6 @@ impl K3s {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -216,4 +216,26 @@ mod tests {
         assert!(outcome.failure().is_some());
         assert_eq!([count(&machine, "disable"), count(&machine, "stop")], [1, 1]);
     }
+
+    #[test]
+    fn a_discard_moves_the_data_only_after_k3s_has_stopped() {
+        for can_stop in [false, true] {
+            crate::engine::testing::with_engine(async |real, _| {
+                if can_stop {
+                    real.set_unit("inactive");
+                }
+                let (config, log) = (
+                    real.k3s.paths.config(),
+                    real.k3s.paths.data_dir.join("server/db/etcd/member/wal/0.wal"),
+                );
+                crate::engine::testing::put_file(&log, "an order");
+                crate::engine::testing::put_file(&config, muster_k3s::config::config_file::MARK);
+                real.k3s.remove_configuration().unwrap();
+                assert!(!config.exists());
+
+                assert_eq!(real.k3s.discard(1).await == Outcome::Done, can_stop);
+                assert_eq!(log.exists(), !can_stop);
+            });
+        }
+    }
 }

@@ -134,3 +134,6 @@ impl K3s {
         found
     }
 }
+
+#[cfg(test)]
+mod tests;

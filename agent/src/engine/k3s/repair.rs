@@ -313,8 +313,15 @@ impl K3s {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::gossip::Role;
+    use muster_core::ledger::Data;
+    use muster_core::types::{Adoption, AdoptionStep};
+    use muster_sys::edge::systemd::UnitState;
+    use tokio::time::sleep;
+
     use super::*;
-    use crate::engine::testing::{Idle, Machine};
+    use crate::engine::k3s::testing::{build_unit, set_ready};
+    use crate::engine::testing::{Idle, Machine, put_file, with_engine};
 
     #[test]
     fn repairs_count_as_one_damage_within_an_hour_of_one_boot() {
@@ -384,6 +391,120 @@ mod tests {
                 assert_eq!((found.recent_repairs, found.times_damaged), (1, times_damaged));
             });
             assert!(machine.with_story(|_, outside| outside.has(KEY)));
+        }
+    }
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const KUBELET_KEY: &str = "agent/client-kubelet.key";
+
+    #[test]
+    fn the_interval_doubles_until_k3s_is_ready_and_whole() {
+        let file = DamagedFile { path: "/key".into(), fault: "is empty", is_etcd: false };
+        let (whole, damaged) =
+            (DamageSeen::default(), DamageSeen { files: vec![file], ..DamageSeen::default() });
+        for (is_ready, found, seconds, next) in [
+            (true, &whole, 3, READY_INTERVAL),
+            (true, &damaged, 3, 6 * SECOND),
+            (false, &whole, 3, 6 * SECOND),
+            (false, &whole, 100, BACKOFF_LIMIT),
+        ] {
+            let (paths, scope) = (Paths::under(Path::new("/unread")), Scope { is_ready, ..Scope::default() });
+            let mut check = FileCheck { paths, scope, last: found.clone(), interval: seconds * SECOND };
+            assert!(check.record_reading(found, found, Duration::ZERO));
+            assert_eq!(check.interval, next);
+        }
+    }
+
+    #[test]
+    fn large_files_are_read_after_a_crash_or_a_minute_and_until_readiness_changes() {
+        with_engine(async |real, seen| {
+            for (second, is_ready, restarts, sub, large_and_crashed) in [
+                (0, false, 0, "start", (false, false)),
+                (59, false, 0, "start", (false, false)),
+                (60, false, 0, "start", (true, false)),
+                (61, true, 1, "running", (false, false)),
+                (62, false, 1, "start", (true, true)),
+                (63, false, 0, "start", (true, true)),
+                (64, true, 0, "running", (false, false)),
+                (65, false, 0, "auto-restart", (true, true)),
+            ] {
+                real.k3s.assume_probe(|facts| {
+                    set_ready(facts, is_ready);
+                    facts.server_unit =
+                        build_unit("active").map(|unit| UnitState { restarts, sub: sub.into(), ..unit });
+                });
+                real.k3s.check_files(seen.now + second * SECOND, &seen.record);
+                let (_, scope) = real.k3s.file_check_scope.unwrap();
+                assert_eq!((scope.reads_large_files, scope.has_crashed), large_and_crashed, "at {second} s");
+                assert_eq!((real.k3s.is_in_service(), real.k3s.file_check.is_running()), (is_ready, true));
+            }
+        });
+    }
+
+    #[test]
+    fn files_are_not_checked_without_a_role_during_an_adoption_or_during_a_repair() {
+        with_engine(async |real, seen| {
+            let k3s = &mut real.k3s;
+            k3s.assume_probe(|_| {});
+            let is_checked = |k3s: &mut K3s, record: &Record| {
+                k3s.check_files(seen.now, record);
+                k3s.file_check.is_running()
+            };
+            let adoption = Adoption { step: AdoptionStep::Watching, sqlite: false, order: 0, failed: None };
+            let adopting = Record { adoption: Some(adoption), ..Record::clone(&seen.record) };
+            for record in [Record::new("lab"), adopting] {
+                assert!(is_checked(k3s, &seen.record) && !is_checked(k3s, &record));
+            }
+
+            k3s.runtime_repair.job.begin(&Arc::default(), async { anyhow::bail!("a pod stays") });
+            assert!(!is_checked(k3s, &seen.record) && k3s.damage(seen.now, &seen.record).is_stopping_pods);
+            assert!(matches!(k3s.start(K3sRole::Server).await, Outcome::Refused(_)));
+
+            sleep(SECOND).await;
+            let damage = k3s.seen(seen.now, &seen.record).damage;
+            assert_eq!(
+                (damage.is_stopping_pods, damage.repair_failure.as_deref()),
+                (false, Some("a pod stays"))
+            );
+            assert!(is_checked(k3s, &seen.record));
+        });
+    }
+
+    #[test]
+    fn damage_is_reported_once_two_checks_have_found_it() {
+        with_engine(async |real, seen| {
+            let k3s = &mut real.k3s;
+            let key = k3s.paths.data_dir.join(KUBELET_KEY);
+            put_file(&key, "");
+            put_file(k3s.paths.data_dir.join("server/db/etcd/member/snap/db"), [0; 4_096]);
+            k3s.is_healing_off = true;
+            k3s.assume_probe(|facts| set_ready(facts, false));
+            let agent = Data::member(Role::Agent, seen.record.certificate.as_ref().unwrap());
+            let record = Record { data: agent, ..Record::clone(&seen.record) };
+            k3s.check_files(seen.now, &record);
+
+            for is_reported in [false, true] {
+                sleep(CONFIRM_DELAY * 3 / 4).await;
+                let found = k3s.damage(clock::now(), &record);
+                assert_eq!(found.files.iter().any(|file| file.path == key), is_reported);
+                assert!(
+                    found.is_healing_off && found.etcd_bytes == 4_096 && !found.is_read_only,
+                    "{found:?}"
+                );
+            }
+        });
+    }
+
+    #[test]
+    fn only_a_repair_of_damaged_files_moves_them_aside() {
+        for (cause, stays) in [(RepairCause::DamagedFiles, false), (RepairCause::NotWorking, true)] {
+            with_engine(async |real, _| {
+                real.set_unit("inactive");
+                let key = real.k3s.paths.data_dir.join(KUBELET_KEY);
+                put_file(&key, "");
+                assert_eq!(real.k3s.repair(K3sRole::Agent, cause).await.unwrap(), Outcome::Done);
+                assert_eq!(key.exists(), stays);
+            });
         }
     }
 }

@@ -189,10 +189,18 @@ fn list_faults(facts: &K3sFacts) -> Vec<K3sFault> {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::decide::Learner;
+    use muster_core::decide::testing::{address, etcd_voter};
+    use muster_core::founding::testing::certificate;
+    use muster_core::k3s::K3sRole;
+    use muster_core::k3s::facts::{ConfigFile, ForeignConfigFile};
     use muster_core::types::NodeReady;
     use muster_k3s::probe::server_as_member;
+    use muster_k3s::service::logtext::PATTERNS;
 
     use super::*;
+    use crate::engine::k3s::testing::{build_facts, build_unit, endpoints_of, node_of, set_ready};
+    use crate::engine::testing::{put_file, with_engine};
 
     fn node(address: &str) -> NodeInfo {
         NodeInfo {
@@ -233,5 +241,159 @@ mod tests {
             let seen = to_member_seen(&server_as_member(&node(address)));
             assert_eq!((&*seen.node, seen.address), ("node3", address.parse().ok()));
         }
+    }
+
+    fn build_finding(rule: Rule) -> JournalFinding {
+        let pattern = PATTERNS.iter().find(|pattern| pattern.rule == rule).unwrap();
+        JournalFinding { pattern, line: "a line".into(), times: 1 }
+    }
+
+    fn build_foreign(kind: ForeignKind, key: &str) -> ForeignConfigFile {
+        ForeignConfigFile { kind, path: "/etc/file".into(), keys: vec![key.into()] }
+    }
+
+    #[test]
+    fn every_probed_fact_reaches_the_decisions() {
+        let learner = Some(Learner { member: 1, runtime_is_up: true, has_crashed: false });
+        let mut facts = build_facts();
+        endpoints_of(&mut facts).learner = learner;
+        facts.findings = Known::Yes(vec![build_finding(Rule::K3sProxy)]);
+
+        let ca = Known::Yes(certificate(2).ca_hash.clone());
+        let expected = K3sSeen {
+            binary: Binary::Ready,
+            server_unit: Known::Yes(UnitSeen::Active),
+            agent_unit: Known::Yes(UnitSeen::Inactive),
+            server_data: Known::Yes(()),
+            agent_data: Known::Yes(()),
+            disk_ca: ca.clone(),
+            served_ca: ca,
+            voter: Known::Yes(true),
+            members: Known::Yes(vec![etcd_voter(1)]),
+            api: Known::Yes(true),
+            ready: Known::Yes(true),
+            configuration: Known::Yes(()),
+            configured_server: Known::Yes(address(2)),
+            faults: vec![K3sFault::Logged(Rule::K3sProxy, "a line".into())],
+            learner,
+            ..K3sSeen::default()
+        };
+        assert_eq!(to_k3s_seen(&facts, Binary::Ready), expected);
+    }
+
+    #[test]
+    fn a_configuration_of_somebody_else_counts_as_absent() {
+        let mut facts = build_facts();
+        facts.config = facts.config.map(|config| ConfigFile { by_muster: false, ..config });
+        let seen = to_k3s_seen(&facts, Binary::Ready);
+        assert!(seen.configuration.is_absent() && seen.configured_server.is_absent());
+    }
+
+    #[test]
+    fn a_server_votes_only_if_it_is_listed_as_a_voter_and_healthy() {
+        let (yes, no, unknown) = (Known::Yes(true), Known::Yes(false), Known::unknown("etcd", "no answer"));
+        for (datastore, is_learner, healthy, votes) in [
+            (Datastore::Etcd, true, &yes, &no),
+            (Datastore::Etcd, true, &unknown, &no),
+            (Datastore::Etcd, false, &no, &no),
+            (Datastore::Etcd, false, &unknown, &unknown),
+            (Datastore::Etcd, false, &Known::Absent, &Known::Absent),
+            (Datastore::Database, true, &yes, &yes),
+        ] {
+            let mut facts = build_facts();
+            facts.config = Known::Yes(ConfigFile { datastore, ..ConfigFile::default() });
+            let endpoints = endpoints_of(&mut facts);
+            let member = ListedMember { is_learner, ..endpoints.members.yes().unwrap()[0].clone() };
+            endpoints.members = Known::Yes(vec![member]);
+            endpoints.etcd_healthy = healthy.clone();
+            assert_eq!(to_k3s_seen(&facts, Binary::Ready).voter, *votes, "{is_learner}, {healthy:?}");
+        }
+    }
+
+    fn hold_at_gate(active: &str, sub: &str) -> Known<UnitState> {
+        build_unit(active).map(|unit| UnitState { sub: sub.into(), result: "exec-condition".into(), ..unit })
+    }
+
+    #[test]
+    fn a_unit_that_the_gate_holds_back_is_not_starting() {
+        for (unit, seen) in [
+            (hold_at_gate("activating", "auto-restart"), UnitSeen::Inactive),
+            (build_unit("activating"), UnitSeen::Starting),
+            (build_unit("deactivating"), UnitSeen::Starting),
+            (build_unit("reloading"), UnitSeen::Active),
+            (build_unit("failed"), UnitSeen::Failed),
+            (build_unit("inactive"), UnitSeen::Inactive),
+        ] {
+            assert_eq!(to_unit_seen(&unit), Known::Yes(seen), "{unit:?}");
+        }
+    }
+
+    #[test]
+    fn foreign_files_come_before_the_log_whose_newest_line_comes_first() {
+        let drop_in = build_foreign(ForeignKind::ConfigDropIn, "server");
+        let mut facts = build_facts();
+        facts.foreign = Known::Yes(vec![
+            build_foreign(ForeignKind::ConfigDropIn, UNREADABLE),
+            build_foreign(ForeignKind::Environment, "K3S_URL"),
+            drop_in.clone(),
+        ]);
+        facts.findings = Known::Yes([Rule::K3sProxy, Rule::K3sNotEtcd].map(build_finding).into());
+        let foreign = || K3sFault::Foreign(drop_in.clone());
+        let logged = |rule| K3sFault::Logged(rule, "a line".into());
+        assert_eq!(list_faults(&facts), [foreign(), logged(Rule::K3sNotEtcd), logged(Rule::K3sProxy)]);
+
+        let ignored = Vec::from_iter(warn_of_ignored_variables(&facts).map(|why| why.detail));
+        assert_eq!(ignored, ["/etc/file sets K3S_URL, which has no effect"]);
+
+        facts.config = Known::Yes(ConfigFile { datastore: Datastore::Database, ..ConfigFile::default() });
+        assert_eq!(list_faults(&facts), [foreign(), logged(Rule::K3sProxy)]);
+        facts.config = Known::Absent;
+        assert_eq!(list_faults(&facts), [foreign()]);
+    }
+
+    #[test]
+    fn the_gate_is_blamed_only_while_its_refusal_keeps_k3s_down() {
+        with_engine(async |real, seen| {
+            for (unit, is_blamed) in [
+                (hold_at_gate("inactive", "dead"), true),
+                (hold_at_gate("activating", "start"), false),
+                (build_unit("inactive"), false),
+            ] {
+                real.k3s.assume_probe(|facts| facts.server_unit = unit);
+                let faults = real.k3s.seen(seen.now, &seen.record).faults;
+                assert_eq!(matches!(faults[..], [K3sFault::Gated(_)]), is_blamed, "{faults:?}");
+            }
+        });
+    }
+
+    #[test]
+    fn a_file_that_does_not_parse_is_a_fault_only_while_k3s_is_not_ready() {
+        with_engine(async |real, seen| {
+            put_file(real.k3s.paths.config_dir().join("config.yaml.d/10.yaml"), "tls-san: [a\n");
+            for is_ready in [true, false] {
+                real.k3s.assume_probe(|facts| {
+                    set_ready(facts, is_ready);
+                    node_of(facts).not_ready_message = Some("a cause".into());
+                });
+                let found = real.k3s.seen(seen.now, &seen.record);
+                assert_eq!(
+                    (found.faults.is_empty(), found.not_ready.as_deref()),
+                    (is_ready, Some("a cause"))
+                );
+            }
+        });
+    }
+
+    #[test]
+    fn a_foreign_k3s_blocks_only_a_new_machine_that_nothing_else_blocks() {
+        with_engine(async |real, seen| {
+            real.k3s.assume_probe(|facts| facts.foreign_services = vec![K3sRole::Server]);
+            let (new, mut host) = (Record::new("lab"), HostSeen::default());
+            for (record, faults) in [(&*seen.record, 0), (&new, 1), (&new, 1)] {
+                real.k3s.report_foreign_k3s(record, &mut host);
+                assert_eq!(host.blocks_all.len(), faults);
+            }
+            assert_eq!(host.blocks_all[0].rule, Rule::ForeignK3s);
+        });
     }
 }

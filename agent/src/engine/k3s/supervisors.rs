@@ -267,4 +267,22 @@ mod tests {
         assert!(overloaded.blocks_request(server, at(6_000)));
         assert!(!overloaded.blocks_request(server, at(2_999) + ANSWER_LIFETIME));
     }
+
+    #[test]
+    fn the_api_addresses_are_probed_every_five_seconds_until_a_cluster_is_known() {
+        let machine = start_server();
+        machine.call_engine(async |real, seen| {
+            let settings = Settings { api_addresses: vec![server_url(SERVER)], ..real.settings.clone() };
+            let (new, mut supervisors) = (Record::new("lab"), Supervisors::default());
+            for (second, record, is_asked, answers) in
+                [(0, &new, true, 1), (4, &new, false, 1), (5, &new, true, 1), (10, &*seen.record, false, 0)]
+            {
+                let now = seen.now + Duration::from_secs(second);
+                supervisors.probe_api_addresses(&settings, seen.node.address, now, record).await;
+                let requests = machine.with_story(|_, outside| std::mem::take(&mut outside.requests));
+                assert_eq!(!requests.is_empty(), is_asked, "at {second} s");
+                assert_eq!(supervisors.api().values().filter_map(Known::yes).count(), answers);
+            }
+        });
+    }
 }

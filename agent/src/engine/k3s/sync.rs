@@ -35,3 +35,23 @@ impl Sensor for FileSync {
         self.interval
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::tasks::Probe;
+    use crate::engine::testing::{put_file, with_engine};
+
+    #[test]
+    fn the_interval_doubles_until_k3s_writes_a_key() {
+        with_engine(async |real, _| {
+            let (mut sync, output) =
+                (FileSync::new(&real.k3s.paths), Probe::<FileSync>::new(&real.wake).output);
+            for milliseconds in [250, 500, 1_000, 2_000, 4_000, 8_000, 8_000] {
+                assert_eq!(sync.read(&output).await, Duration::from_millis(milliseconds));
+            }
+            put_file(real.k3s.paths.data_dir.join("server/tls/new.key"), "a key");
+            assert_eq!(sync.read(&output).await, MIN_INTERVAL);
+        });
+    }
+}

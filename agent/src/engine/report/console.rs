@@ -135,4 +135,20 @@ mod tests {
             assert_eq!(list_devices(active), [Path::new("/dev/console")]);
         }
     }
+
+    #[test]
+    fn text_that_a_console_refuses_is_dropped_and_not_shown_later() {
+        let run_dir = tempfile::tempdir().unwrap();
+        let mut device = Device { path: run_dir.path().join("device"), unwritten: Vec::new() };
+        device.show("lost");
+        std::fs::write(&device.path, "").unwrap();
+        device.show("shown");
+        assert_eq!(std::fs::read_to_string(&device.path).unwrap(), "shown");
+    }
+
+    #[test]
+    fn a_variable_counts_only_with_its_exact_value() {
+        let path = std::env::var("PATH").unwrap();
+        assert!(has_variable("PATH", &path) && !has_variable("PATH", "/run/muster"));
+    }
 }

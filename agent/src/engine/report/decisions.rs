@@ -183,6 +183,9 @@ impl Decisions {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::decide::heal::Evidence;
+    use muster_core::types::Known;
+
     use super::*;
 
     #[test]
@@ -254,5 +257,46 @@ mod tests {
             decisions.status(),
             StatusDecisions { lost: 1, by_kind: [("phase".to_owned(), 1)].into(), ..Default::default() }
         );
+    }
+
+    #[test]
+    fn a_verdict_is_logged_when_it_changes_and_a_first_healthy_one_is_not() {
+        let state = tempfile::tempdir().unwrap();
+        let mut decisions = Decisions::new(state.path());
+        let evidence = Evidence {
+            is_live_in_gossip: None,
+            report: None,
+            reach: None,
+            node: Known::Absent,
+            etcd: None,
+            termination_source: None,
+            replaced: None,
+        };
+        for verdict in [Verdict::Healthy, Verdict::Dead, Verdict::Dead, Verdict::Healthy] {
+            let server =
+                JudgedServer { name: "node2".into(), address: None, verdict, evidence: evidence.clone() };
+            decisions.note_verdicts(&[server]);
+        }
+        assert_eq!(
+            Vec::from_iter(decisions.recent().into_iter().map(|entry| entry.decision.detail)),
+            ["node2 counts as dead (before: healthy)", "node2 counts as healthy (before: dead)"]
+        );
+    }
+
+    #[test]
+    fn a_log_that_fails_is_tried_only_once_a_minute() {
+        let state = tempfile::tempdir().unwrap();
+        let path = state.path().join(files::NEWER);
+        std::os::unix::fs::symlink("/dev/full", &path).unwrap();
+        let mut decisions = Decisions::new(state.path());
+        decisions.record(&Decision::new(Kind::Remedy, "node1", "one", "x"));
+        decisions.retry(Instant::from_secs(100));
+
+        fs::remove(&path).unwrap();
+        decisions.log = None;
+        for (second, has_fault) in [(159, true), (160, false)] {
+            decisions.retry(Instant::from_secs(second));
+            assert_eq!(decisions.find_fault().is_some(), has_fault);
+        }
     }
 }

@@ -151,4 +151,18 @@ mod tests {
             assert_eq!(has_read, should_read);
         }
     }
+
+    #[tokio::test]
+    async fn the_page_has_the_status_and_a_port_that_is_taken_is_reported() {
+        let metrics = Metrics::start(Some((Ipv4Addr::LOCALHOST, 0).into()));
+        let at = metrics.served.as_ref().unwrap().1.address().await;
+        assert!(metrics._loopback_server.is_none());
+        metrics.show(muster_core::status::testing::cluster(), Vec::new);
+        assert!(ask(at, "GET / HTTP/1.0\r\n\r\n").await.contains("node3"));
+
+        let second = Metrics::start(Some(at));
+        // Its task tries the port as soon as this one yields.
+        tokio::task::yield_now().await;
+        assert_eq!(second.find_fault().unwrap().rule, Rule::MetricsNotServed);
+    }
 }

@@ -202,4 +202,36 @@ mod tests {
             assert_eq!(deaths.status(at(1_000) + REPORT_PERIOD, &shortage), None);
         }
     }
+
+    #[test]
+    fn systemd_blames_memory_only_for_a_k3s_that_it_has_killed_and_that_is_down() {
+        for (result, main_pid, has_died) in
+            [("oom-kill", 0, true), ("oom-kill", 7, false), ("signal", 0, false)]
+        {
+            let (mut deaths, shortage) = (K3sDeaths::default(), Shortage::default());
+            deaths.record(
+                at(100),
+                Some(&UnitState { result: result.into(), main_pid, ..UnitState::default() }),
+                &shortage,
+            );
+            assert_eq!(deaths.status(at(100), &shortage).is_some(), has_died, "{result}, {main_pid}");
+        }
+    }
+
+    #[test]
+    fn the_victim_of_the_kernel_is_named_although_k3s_lives() {
+        let shortage = Shortage { last_kill: Some((at(100), "java".into())), last_hint_at: None };
+        let told = StatusOutOfMemory { seconds: 30, victim: Some("java".into()), has_k3s_died: false };
+        assert_eq!(K3sDeaths::default().status(at(130), &shortage), Some(told));
+    }
+
+    #[test]
+    fn the_kernels_log_comes_from_the_journal_under_systemd_and_else_from_dmesg() {
+        crate::engine::testing::with_engine(async |real, _| {
+            for (init, program) in [(InitKind::Systemd, "journalctl"), (InitKind::OpenRc, "dmesg")] {
+                crate::engine::testing::put_file(real.k3s.paths.root.join("commands").join(program), program);
+                assert_eq!(ShortageCheck::new(init).read_kernel_log().await, program);
+            }
+        });
+    }
 }

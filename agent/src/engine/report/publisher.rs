@@ -160,8 +160,10 @@ mod tests {
     use muster_core::status::PhaseTime;
     use muster_core::status::testing::{cluster, peer};
     use muster_core::types::Phase;
+    use muster_sys::edge::clock;
 
     use super::*;
+    use crate::engine::testing::{Idle, Machine, reply};
 
     #[test]
     fn the_next_server_publishes_when_the_first_cannot() {
@@ -200,5 +202,48 @@ mod tests {
         std::fs::write(state.path().join(files::OLDER), "a\nb\n").unwrap();
         assert_eq!(read_log_end(state.path(), 6).unwrap(), b"b\nc\nd\n");
         assert_eq!(read_log_end(state.path(), 2).unwrap(), b"d\n");
+    }
+
+    #[test]
+    fn a_changed_status_is_published_soon_and_the_log_and_the_settings_only_when_they_are_due() {
+        let machine = Machine::new(Idle(|outside, _| outside.has("down").then(|| reply(500, "no leader"))));
+        machine.call_engine(async |real, _| {
+            let (mut publisher, mut status) = (Publisher::default(), cluster());
+            for (pause, hash, last_decision, is_down, written) in [
+                (0, 1, 1, false, "status log settings"),
+                (0, 2, 1, false, ""),
+                (0, 2, 1, false, "status"),
+                (7, 2, 1, false, ""),
+                (1, 2, 2, false, "status log"),
+                (286, 2, 2, false, "status"),
+                (0, 3, 2, false, ""),
+                (0, 3, 2, false, "status settings"),
+                (1, 4, 2, true, "status"),
+                (1, 5, 2, false, "status log settings"),
+            ] {
+                tokio::time::sleep(Duration::from_secs(pause)).await;
+                machine.with_story(
+                    |_, outside| if is_down { outside.write("down", "") } else { outside.remove("down") },
+                );
+                status.decisions.last = last_decision;
+                let settings = || Some(PublishedSettings::of(&real.loaded));
+                publisher.update(
+                    clock::now(),
+                    &status,
+                    hash,
+                    &real.settings.state_dir,
+                    real.surveyor(),
+                    settings,
+                );
+                tokio::time::sleep(Duration::from_secs(1)).await;
+
+                let requests = machine.with_story(|_, outside| std::mem::take(&mut outside.requests));
+                let mut reports =
+                    Vec::from_iter(requests.iter().filter_map(|call| call.split_once("/muster-")));
+                reports.dedup_by_key(|(_, name)| *name);
+                let names = Vec::from_iter(reports.iter().filter_map(|(_, name)| name.split('?').next()));
+                assert_eq!(names.join(" "), written, "at {:?}", clock::now());
+            }
+        });
     }
 }

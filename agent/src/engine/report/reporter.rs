@@ -389,7 +389,11 @@ fn pick_logged_reason(reasons: &[Why]) -> Option<&Why> {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::decide::decide;
+    use muster_core::status::testing::cluster;
+
     use super::*;
+    use crate::engine::testing::{put_file, with_engine};
 
     #[test]
     fn a_server_that_waits_to_leave_logs_that() {
@@ -432,5 +436,83 @@ mod tests {
         };
         assert!(next(false).starts_with("run muster up"), "it writes the unit");
         assert!(next(true).contains("delete it"), "muster up writes none beside a package's");
+    }
+
+    #[test]
+    fn a_change_of_state_is_urgent_and_the_passing_of_time_is_not() {
+        type Change = fn(&mut Status);
+        let changes: [(Change, bool); 5] = [
+            (|status| status.since_seconds += 5.0, false),
+            (|status| status.written_unix += 5, false),
+            (|status| status.peers[1].live = false, true),
+            (|status| status.k3s.ready = Some(false), true),
+            (|status| status.phase = Phase::Degraded, true),
+        ];
+        for (change, is_urgent) in changes {
+            let mut status = cluster();
+            change(&mut status);
+            assert_eq!(hash_urgent_parts(&status) != hash_urgent_parts(&cluster()), is_urgent);
+        }
+    }
+
+    #[test]
+    fn the_status_is_written_after_a_change_and_else_every_five_seconds() {
+        with_engine(async |real, seen| {
+            let mut report = Report { plan: decide(seen, &real.settings), outcomes: Vec::new() };
+            for (second, is_ready, reason, is_written) in [
+                (0, true, "one", true),
+                (4, true, "one", false),
+                (5, true, "one", true),
+                (6, false, "one", true),
+                (7, false, "two", true),
+            ] {
+                let mut status = cluster();
+                status.k3s.ready = Some(is_ready);
+                report.plan.why = vec![Why::new(Rule::Serving, reason, "")];
+                fs::remove(&real.reporter.path).unwrap();
+                real.reporter.show(seen.now + Duration::from_secs(second), status, &report, false);
+                assert_eq!(real.reporter.path.exists(), is_written, "at {second} s");
+            }
+        });
+    }
+
+    #[test]
+    fn the_status_has_the_warnings_the_repairs_and_the_data_that_was_moved_aside() {
+        with_engine(async |real, seen| {
+            let report = Report { plan: decide(seen, &real.settings), outcomes: Vec::new() };
+            let warning = Why::new(Rule::HostPreparationFailed, "a cause", "");
+            real.reporter.warnings = vec![warning.clone()];
+            real.reporter.monitor.fault = Some(Why::new(Rule::MonitorNotReached, "", ""));
+            put_file(real.settings.k3s.data_dir.with_file_name("k3s-discarded-1/file"), "");
+
+            for (times_repaired, shown) in [(0, None), (1, Some(1))] {
+                let mut seen = seen.clone();
+                seen.k3s.damage.times_repaired = times_repaired;
+                let status = real.assemble_status(seen.now, &seen, &report, &seen.record);
+                assert_eq!((status.vitals.repairs, status.discarded.count), (shown, 1));
+                assert_eq!((status.written_unix, &status.host[0]), (clock::wall_seconds(), &warning));
+                assert!(status.notes.iter().any(|why| why.rule == Rule::MonitorNotReached));
+            }
+        });
+    }
+
+    #[test]
+    fn discarded_data_is_measured_again_after_half_an_hour_or_another_discard() {
+        with_engine(async |real, seen| {
+            let data = &real.settings.k3s.data_dir;
+            let mut size = DiscardedSize::default();
+            let mut last_bytes = 0;
+            for (second, discards, is_measured) in
+                [(0, 1, true), (1_799, 1, false), (1_800, 1, true), (1_801, 2, true)]
+            {
+                put_file(data.with_file_name(format!("k3s-discarded-1/{second}")), [1; 8_192]);
+                let now = seen.now + Duration::from_secs(second);
+                size.refresh(now, data, discards);
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                let bytes = size.refresh(now, data, discards).bytes;
+                assert_eq!(bytes > last_bytes, is_measured, "at {second} s");
+                last_bytes = bytes;
+            }
+        });
     }
 }

@@ -183,7 +183,10 @@ impl Sensor for VitalsSensor {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::engine::testing::{Idle, Machine, reply};
 
     const fn at(seconds: u64) -> Instant {
         Instant::from_secs(seconds)
@@ -243,5 +246,70 @@ mod tests {
         assert_eq!((etcd.leader.as_deref(), etcd.alarms.len(), etcd.bytes), (Some("node2"), 1, None));
         assert_eq!(etcd.damaged, ["node2", "member 1a"]);
         assert_eq!(seen.status(at(1), &[]).etcd.unwrap().leader, None, "no list, no name");
+    }
+
+    const METRICS: &str = "etcd_mvcc_db_total_size_in_bytes 30\netcd_mvcc_db_total_size_in_use_in_bytes 20\n\
+    etcd_server_quota_backend_bytes 100\netcd_cluster_version{cluster_version=\"3.6\"} 1\n";
+
+    #[test]
+    fn the_status_has_etcd_the_workloads_and_the_nodes_that_are_not_ready() {
+        let machine = Machine::new(Idle(|_, request| match request.uri().path() {
+            "/metrics" => Some(reply(200, METRICS)),
+            "/v3/maintenance/status" => Some(reply(200, json!({ "header": {}, "leader": "1" }))),
+            _ => None,
+        }));
+        machine.with_story(|_, outside| {
+            let lacking = json!({ "status": { "unavailableReplicas": 1 } });
+            outside.api.put("/apis/apps/v1/namespaces/kube-system/deployments/coredns", lacking);
+            outside.api.put("/apis/upgrade.cattle.io/v1/namespaces/system-upgrade/plans/servers", json!({}));
+            outside.api.put("/api/v1/nodes/node4", json!({}));
+            outside.write(outside.paths.data_dir.join("server/tls/dynamic-cert.json"), "12345");
+        });
+        machine.call_engine(async |real, seen| {
+            real.settings.host.limits.max_fsync_ms = 250;
+            real.k3s.assume_probe(|_| {});
+            assert!(!real.read_restarts(seen.now, &seen.record).is_etcd_leader);
+            let reader = real.surveyor().into();
+            real.health.vitals.run_if(true, || VitalsSensor(reader));
+            tokio::time::sleep(CHECK_INTERVAL + Duration::from_secs(1)).await;
+
+            let now = clock::now();
+            let etcd = StatusEtcd {
+                leader: Some("node1".into()),
+                bytes: Some(30),
+                in_use_bytes: Some(20),
+                quota_bytes: Some(100),
+                write_limit_seconds: Some(0.25),
+                ..StatusEtcd::default()
+            };
+            let expected = StatusVitals {
+                etcd: Some(etcd),
+                lacking: vec![StatusLacking {
+                    name: "deployment/coredns".into(),
+                    pods: 1,
+                    cause: None,
+                    seconds: 31,
+                }],
+                not_ready: vec!["node4".into()],
+                api_certificate_bytes: Some(5),
+                upgrade_plans: Some(UpgradePlans::Other),
+                ..StatusVitals::default()
+            };
+            assert_eq!((real.vitals(now), real.health.etcd_version(now)), (expected, Some(6)));
+            assert!(real.read_restarts(now, &seen.record).is_etcd_leader);
+        });
+        let lists = machine.with_story(|_, outside| {
+            outside.requests.iter().filter(|call| call.starts_with("GET /api/v1/nodes?")).count()
+        });
+        assert_eq!(lists, 2);
+    }
+
+    #[test]
+    fn a_disk_is_judged_by_its_last_ten_checks() {
+        let mut seen = VitalsSeen::default();
+        for (bytes, kept) in (1..=12).zip((1..=10).chain([10, 10])) {
+            seen.record_metrics(Known::Yes(EtcdMetrics { bytes: Some(bytes), ..EtcdMetrics::default() }));
+            assert_eq!((seen.metrics.len(), seen.etcd_status(&[]).unwrap().bytes), (kept, Some(bytes)));
+        }
     }
 }

@@ -6,7 +6,7 @@ use muster_sys::edge::http::HttpResponse;
 
 use super::*;
 use crate::engine::tasks::Probe;
-use crate::engine::testing::{Idle, Machine, Outside, Request, reply};
+use crate::engine::testing::{Idle, Machine, Outside, Request, build_database, reply, with_engine};
 
 fn answer(outside: &mut Outside, request: &Request) -> Option<HttpResponse> {
     Some(match request.uri().path() {
@@ -71,4 +71,48 @@ fn a_server_with_another_ca_confirms_no_password() {
         matches!(&results[0], CheckResult::Unknown(cause) if cause.contains("another CA")),
         "{results:?}"
     );
+}
+
+fn build_check(real: &RealWorld, due_checks: DueChecks) -> SettingsCheck {
+    SettingsCheck {
+        due_checks,
+        flags_failure: None,
+        rehearsal_attempts: 0,
+        started_at: clock::now(),
+        password_server: watch::channel(None).1,
+        rehearsal: Rehearsal::of(&real.settings, &Default::default()),
+        settings: real.settings.clone(),
+        ca: certificate(2).ca_hash.clone(),
+        cluster: certificate(2).cluster_id.clone(),
+        database_token: real.database.token.clone(),
+        init: Arc::clone(&real.k3s.init),
+        http: Arc::clone(&real.http),
+    }
+}
+
+#[test]
+fn a_database_or_a_release_that_cannot_be_had_fails_its_check() {
+    with_engine(async |real, _| {
+        real.settings.k3s.datastore = Some(build_database());
+        real.settings.k3s.sources.clear();
+        let database = build_check(real, DueChecks { database: true, ..DueChecks::default() }).check().await;
+        assert!(matches!(database, CheckResult::DatabaseUnusable(_)), "{database:?}");
+        let release = build_check(real, DueChecks { release: true, ..DueChecks::default() }).check().await;
+        assert!(matches!(release, CheckResult::ReleaseMissing(_)), "{release:?}");
+    });
+}
+
+#[test]
+fn a_rehearsal_without_a_result_is_repeated_and_at_last_given_up() {
+    with_engine(async |real, _| {
+        // This machine has no systemd to run the sandbox.
+        let arguments = serde_json::json!(["max-requests-inflight=800"]);
+        real.settings.k3s.server_config.insert("kube-apiserver-arg".into(), arguments);
+        let mut check = build_check(real, DueChecks { flags: true, ..DueChecks::default() });
+        for _ in 0..2 {
+            assert!(matches!(check.check().await, CheckResult::Unknown(_)));
+        }
+        tokio::time::sleep(Duration::from_secs(3_600)).await;
+        assert_eq!(check.check().await, CheckResult::Passed);
+    });
 }

@@ -163,3 +163,14 @@ fn a_server_is_not_reset_if_the_snapshot_of_the_backup_is_gone() {
     server.run_until("the status says so", |server| server.shows("run muster recover --from again"));
     assert!(server.meets(|host, _| host.resets == 0));
 }
+
+#[test]
+fn the_backup_of_a_newer_patch_release_is_restored_by_the_installed_k3s_if_no_source_has_it() {
+    const PATCH: &str = "v1.36.9+k3s1";
+    let mut server = Server::new();
+    order_restore(&mut server, |content| PATCH.clone_into(&mut content.about.k3s));
+    server.reach(ON_NEW_MACHINE.goal);
+
+    let wanted = server.with_host(|_, outside| RESTORED_RELEASE.read(&outside.paths.state_dir));
+    assert_eq!(wanted.yes().map(String::as_str), Some(PATCH));
+}

@@ -5,6 +5,7 @@
 mod api;
 mod bystander;
 mod checks;
+mod engine;
 mod idle;
 mod machine;
 mod outside;
@@ -15,6 +16,7 @@ mod story;
 pub(crate) use api::{Api, Request, relay, reply};
 pub(crate) use bystander::Bystander;
 pub(crate) use checks::survives_every_fault;
+pub(crate) use engine::{build_ca, build_database, build_rotated_cas, is_woken, put_file, with_engine};
 pub(crate) use idle::Idle;
 pub(crate) use machine::Machine;
 pub(super) use machine::{build_runtime, place_of};

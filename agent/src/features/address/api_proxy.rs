@@ -208,4 +208,24 @@ mod tests {
             [CheckResult::Ready, CheckResult::Draining, CheckResult::Failed, CheckResult::Ready]
         );
     }
+
+    #[test]
+    fn the_pool_follows_the_servers_of_gossip() {
+        crate::engine::testing::with_engine(async |real, _| {
+            let (servers, gossiped_servers) = watch::channel([address(2)].into());
+            let checker = HealthChecker {
+                reader: real.context().reader(),
+                server_list: None,
+                gossip_port: 7846,
+                gossiped_servers,
+            };
+            let pool = Pool::default();
+            for other in [2, 3] {
+                servers.send_replace([address(other)].into());
+                checker.check_all_servers(&pool).await;
+                let members = BTreeSet::from_iter(pool.members_by_preference().iter().map(SocketAddr::ip));
+                assert_eq!(members, [address(1), address(other)].into());
+            }
+        });
+    }
 }

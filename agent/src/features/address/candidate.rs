@@ -387,3 +387,6 @@ fn describe_unassigned(address: IpAddr, cause: &impl std::fmt::Display) -> Why {
         "set an address in the network of the nodes",
     )
 }
+
+#[cfg(test)]
+mod tests;

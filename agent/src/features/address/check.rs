@@ -46,3 +46,33 @@ async fn connect(to: SocketAddr) -> Option<TcpStream> {
         Err(_) => pending().await,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refusal_shows_a_machine_and_a_connection_without_an_answer_is_stalled() {
+        // Virtual time stands still while a blocking task runs.
+        let (resume, paused) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || paused.recv());
+
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let closed = socket.local_addr().unwrap();
+        assert_eq!(check(closed, closed.port()).await, Answer::Given);
+
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let read_without_answering = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.read_exact(&mut [0; REQUEST.len()]).await.unwrap();
+            drop(resume);
+            stream
+        };
+        let (answer, _stream) =
+            tokio::join!(check(listener.local_addr().unwrap(), closed.port()), read_without_answering);
+        assert_eq!(answer, Answer::Stalled);
+    }
+}

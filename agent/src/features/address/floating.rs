@@ -241,3 +241,6 @@ impl Floating {
         proxy_fault.or_else(|| self.read().fault)
     }
 }
+
+#[cfg(test)]
+pub(super) mod tests;

@@ -69,3 +69,24 @@ fn find_interfaces(address: IpAddr) -> anyhow::Result<Vec<Interface>> {
     let holding = netif::addresses()?.into_iter().filter(|entry| entry.ip == address);
     holding.map(|entry| Ok(Interface::named(entry.interface)?)).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_left_over_only_if_it_is_recorded_and_on_an_interface() {
+        let run_dir = tempfile::tempdir().unwrap();
+        let (run_dir, assigned, absent) = (run_dir.path(), [127, 0, 0, 1].into(), [192, 0, 2, 77].into());
+        assert!(!exists(run_dir, assigned));
+        record(run_dir, assigned);
+        assert!(exists(run_dir, assigned));
+        record(run_dir, absent);
+        assert!(!exists(run_dir, assigned) && !exists(run_dir, absent));
+
+        for (wanted, recorded) in [(Some(absent), Some(absent)), (None, None)] {
+            remove_unwanted(run_dir, wanted).unwrap();
+            assert_eq!(read(run_dir), recorded);
+        }
+    }
+}

@@ -274,3 +274,6 @@ fn name_owner_of_mac(mac: MacAddress, seen: View<'_, Address>, settings: &Settin
 
 #[cfg(test)]
 mod stories;
+
+#[cfg(test)]
+mod tests;

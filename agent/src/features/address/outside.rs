@@ -104,4 +104,24 @@ mod tests {
             assert_eq!(network.map(|network| network.to_string()).as_deref(), expected, "{floating}");
         }
     }
+
+    #[test]
+    fn the_check_repeats_every_eight_seconds_unless_the_operator_has_confirmed_the_address() {
+        let (floating, node) = ([192, 0, 2, 77].into(), [127, 0, 0, 1].into());
+        let mut settings = muster_core::config::testing::settings(&[]);
+        (settings.floating_address, settings.api_addresses) = (Some(floating), vec![server_url(floating)]);
+        let old = Why::new(Rule::FloatingAddressOutside, "an earlier result", "");
+        let mut check = NetworkCheck::default();
+        for (second, is_checked) in [(100, true), (107, false), (108, true)] {
+            check.fault = Some(old.clone());
+            assert_eq!(
+                check.check_if_due(Instant::from_secs(second), &settings, node) != Some(&old),
+                is_checked
+            );
+        }
+
+        check.fault = Some(old);
+        settings.api_addresses.push(server_url(floating));
+        assert_eq!(check.check_if_due(Instant::from_secs(109), &settings, node), None);
+    }
 }

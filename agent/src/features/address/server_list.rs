@@ -202,7 +202,14 @@ impl ServerListClient {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::config::testing::settings;
+    use muster_core::decide::testing::address;
+    use muster_core::gossip::testing::signer;
+    use muster_sys::edge::http::HttpResponse;
+    use tokio::time::sleep;
+
     use super::*;
+    use crate::engine::testing::{self, Bystander, Expected, Machine, Outside, Story, relay};
 
     #[test]
     fn only_the_question_for_the_list_is_answered() {
@@ -214,5 +221,77 @@ mod tests {
         for other in ["", "of=x&word=look&n=1", "word=look&n=1", &query.replace("look", "take")] {
             assert_eq!(read_asker(other), None, "{other}");
         }
+    }
+
+    /// Only server 2 answers.
+    struct Servers(ServerListEndpoint);
+
+    impl Story for Servers {
+        type Driver = Bystander;
+        const STEPS: &[Expected] = &[];
+
+        fn list() -> Vec<Self> {
+            Vec::new()
+        }
+
+        fn answer(&mut self, _: &mut Outside, request: &testing::Request) -> Option<HttpResponse> {
+            self.0.answer(request).filter(|_| request.uri().host() == Some("10.0.0.2")).map(relay)
+        }
+
+        fn is_at_goal(&self, _: &Outside) -> bool {
+            true
+        }
+
+        fn is_safe(&self, _: &Outside) -> bool {
+            true
+        }
+    }
+
+    fn addresses<const N: usize>(numbers: [u8; N]) -> BTreeSet<IpAddr> {
+        numbers.map(address).into()
+    }
+
+    fn start_servers() -> (Machine<Servers>, ServerListClient) {
+        let endpoint = ServerListEndpoint::new(&settings(&[]));
+        endpoint.set(Some(ApiMachines { servers: addresses([2, 3]), balancers: addresses([7]) }));
+        (
+            Machine::new(Servers(endpoint)),
+            ServerListClient::new(&settings(&[]), &Arc::default(), signer(8).into()),
+        )
+    }
+
+    #[test]
+    fn a_list_is_renewed_after_two_seconds_and_replaces_gossip_for_ten() {
+        let (machine, client) = start_servers();
+        machine.call_api(async |_| {
+            assert_eq!(client.servers(addresses([9])), addresses([9]));
+            client.refresh(&addresses([1, 2])).await;
+            let next = ApiMachines { servers: addresses([2, 4]), balancers: addresses([8]) };
+            machine.with_story(|servers, _| servers.0.set(Some(next)));
+            for servers in [[2, 3], [2, 4]] {
+                sleep(REFRESH_INTERVAL / 2).await;
+                client.refresh(&addresses([2])).await;
+                assert_eq!(client.servers(addresses([9])), addresses(servers));
+            }
+            assert_eq!(client.balancers(), addresses([7, 8]));
+
+            sleep(LIST_LIFETIME).await;
+            assert_eq!(client.servers(addresses([9])), addresses([2, 4, 9]));
+        });
+    }
+
+    #[test]
+    fn a_list_needs_the_token_on_both_sides_and_a_server_that_serves() {
+        let (machine, client) = start_servers();
+        let other = settings(&[("MUSTER_TOKEN", "another-horse-battery-staple-0123456789")]).worker_keys();
+        machine.call_api(async |_| {
+            let refusal =
+                async |client: ServerListClient| client.ask(address(2)).await.unwrap_err().to_string();
+            assert!(refusal(ServerListClient { key: other.address, ..client.clone() }).await.contains("401"));
+            let misled = ServerListClient { directory: other.directory, ..client.clone() };
+            assert!(refusal(misled).await.contains("no server signed"));
+            machine.with_story(|servers, _| servers.0.set(None));
+            assert!(refusal(client).await.contains("503"));
+        });
     }
 }

@@ -380,7 +380,11 @@ mod stories;
 
 #[cfg(test)]
 mod tests {
-    use muster_core::config::testing::settings;
+    use muster_core::backup::made_at;
+    use muster_core::config::StoreSettings;
+    use muster_core::config::testing::{restoring_store, settings};
+    use muster_core::decide::testing::{peer, server};
+    use muster_core::feature::Features;
     use muster_core::founding::testing::certificate;
     use muster_k3s::backup::pack::testing::{about, backup};
     use muster_k3s::backup::rule;
@@ -388,6 +392,8 @@ mod tests {
     use muster_sys::edge::systemd::Systemd;
 
     use super::*;
+    use crate::engine::tasks::Sensor;
+    use crate::engine::testing::{put_file, with_engine};
 
     #[tokio::test]
     async fn a_directory_that_cannot_be_listed_is_not_empty() {
@@ -408,5 +414,114 @@ mod tests {
         assert_eq!(newest(), id);
         fs::remove(&directory).unwrap();
         assert_eq!(newest(), "");
+    }
+
+    const IDS: [&str; 3] = ["20261217T210000Z-1a2b3c", "20261218T210000Z-1a2b3c", "20261219T210000Z-1a2b3c"];
+
+    fn use_bucket(settings: &Settings, bucket: &str) -> Settings {
+        let (mut settings, credentials) = (settings.clone(), settings.state_dir.join("key"));
+        put_file(&credentials, "aws_access_key_id = AKID\naws_secret_access_key = secret\n");
+        settings.backups.store = Some(StoreSettings {
+            bucket: bucket.into(),
+            endpoint: Some("https://store.invalid".into()),
+            credentials: Some(credentials),
+            ..restoring_store()
+        });
+        settings
+    }
+
+    fn build_driver(context: &Context<'_>) -> BackupDriver {
+        let settings = use_bucket(context.settings, "current");
+        let store = BackupStore::new(&settings, context.http, context.wake);
+        BackupDriver::new(&settings, "node1", &store, &context.k3s().init, context.wake)
+    }
+
+    #[test]
+    fn the_status_has_the_newest_backup_and_the_machines_that_have_it() {
+        with_engine(async |real, seen| {
+            let mut seen = seen.clone();
+            seen.features = Features::default().with::<Backups>().into();
+            let claim = |id: &str, stored, drilled| {
+                Some(BackupClaim { newest: id.into(), stored, drilled, ..BackupClaim::default() })
+            };
+            peer(&mut seen, 2).backup = claim(IDS[2], false, None);
+            peer(&mut seen, 3).backup = claim(IDS[1], true, Some(7));
+            let context = real.context();
+            let own = Claim {
+                backup: claim(IDS[2], false, Some(5)),
+                ..server(1, &certificate(2), context.settings)
+            };
+
+            let status = build_driver(&context).status(seen.view_of().unwrap(), Some(&own)).unwrap();
+            assert_eq!((&*status.id, status.on.join(" ")), (IDS[2], "node1 node2".to_owned()));
+            assert_eq!((status.stored, status.drilled_unix), (false, Some(7)));
+        });
+    }
+
+    #[test]
+    fn only_the_newest_own_backup_of_this_cluster_awaits_its_upload() {
+        with_engine(async |real, seen| {
+            let context = real.context();
+            let (mut driver, directory) =
+                (build_driver(&context), BackupDir::new(&context.settings.state_dir));
+            for (id, by, cluster) in [(IDS[0], "node1", 2), (IDS[1], "node2", 2), (IDS[2], "node1", 9)] {
+                let cluster_id = certificate(cluster).cluster_id.clone();
+                let header = BackupHeader { by: by.into(), cluster_id, ..about(id, made_at(id).unwrap()) };
+                put_file(directory.path(id).unwrap(), "");
+                backup(&directory.path(id).unwrap(), &header, "a-token", 8);
+            }
+            let found = driver.read_directory(&seen.record).unwrap();
+            assert_eq!((&*found.local_backups.newest, found.local_backups.stored), (IDS[1], false));
+            assert_eq!((found.pending_upload.as_deref(), found.needs_pruning), (Some(IDS[0]), true));
+
+            for (id, failure, is_pending) in
+                [(IDS[0], Some("denied"), true), (IDS[1], None, true), (IDS[0], None, false)]
+            {
+                driver
+                    .record_result(Finished::Uploaded { id: id.into(), failure: failure.map(str::to_owned) });
+                assert_eq!(driver.seen.pending_upload.is_some(), is_pending);
+            }
+            directory.note_stored(IDS[1]).unwrap();
+            assert!(driver.read_directory(&seen.record).unwrap().local_backups.stored);
+        });
+    }
+
+    #[test]
+    fn a_former_store_is_remembered_once_and_the_current_one_never() {
+        with_engine(async |real, _| {
+            let context = real.context();
+            let mut driver = build_driver(&context);
+            for (bucket, count) in [("current", 0), ("former", 1), ("former", 1)] {
+                driver.add_former_store(&use_bucket(context.settings, bucket), true);
+                assert_eq!(driver.former_stores.len(), count);
+            }
+
+            assert!(driver.warnings(&context).is_empty());
+            driver.store_setup_error = Some("the key is missing".into());
+            assert!(driver.warnings(&context)[0].detail.contains("the key is missing"));
+        });
+    }
+
+    #[test]
+    fn a_store_and_sources_that_fail_are_checked_less_and_less_often() {
+        with_engine(async |real, _| {
+            let driver = build_driver(&real.context());
+            let worker = driver.worker.as_ref().unwrap();
+            let wanted = worker.settings.backups.store.as_ref().unwrap();
+            let mut checker = StoreChecker::new(worker.finder.store.as_ref().unwrap(), wanted);
+            for seconds in [5, 10, 20] {
+                assert_eq!(checker.read(&driver.store_check.output).await.as_secs(), seconds);
+            }
+
+            let mut check = sources::SourceCheck {
+                worker: Arc::clone(worker),
+                release: "v1.36.3+k3s1".into(),
+                has_failed: false,
+            };
+            for (seconds, warns) in [(30, false), (600, true)] {
+                assert_eq!(check.read(&driver.sources.output).await.as_secs(), seconds);
+                assert_eq!(driver.sources.output.peek(Option::is_some), warns);
+            }
+        });
     }
 }

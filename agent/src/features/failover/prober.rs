@@ -110,3 +110,24 @@ impl Sensor for Prober {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use muster_core::decide::testing::address;
+
+    use super::*;
+    use crate::engine::testing::with_engine;
+
+    #[test]
+    fn a_machine_that_has_never_answered_is_probed_again_after_five_minutes() {
+        with_engine(async |_, _| {
+            let mut prober = Prober::new(watch::channel(Targets::default()).1, 7846);
+            prober.histories.insert(address(2), History::HasAnswered);
+            prober.histories.insert(address(3), History::NeverAnswered { probed_at: clock::now() });
+            for (seconds, needs_probe) in [(299, [false, false, true]), (1, [false, true, true])] {
+                tokio::time::sleep(Duration::from_secs(seconds)).await;
+                assert_eq!([2, 3, 4].map(|number| prober.needs_first_probe(&address(number))), needs_probe);
+            }
+        });
+    }
+}

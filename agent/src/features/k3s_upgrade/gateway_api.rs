@@ -47,3 +47,15 @@ impl Sensor for CrdCheck {
         INTERVAL
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_upgrade_goes_ahead_only_if_the_user_is_known_to_have_no_crds() {
+        assert_eq!(UsersCrd::Absent.object_to("v1.37.1+k3s1"), None);
+        assert!(UsersCrd::Unknown.object_to("v1.37.1+k3s1").unwrap().contains("waits for the API"));
+        assert!(UsersCrd::Found("gateways").object_to("v1.37.1+k3s1").unwrap().contains("gateways"));
+    }
+}

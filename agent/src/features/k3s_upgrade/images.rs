@@ -128,4 +128,20 @@ mod tests {
         fs::write_atomic(&paths.data_dir.join("agent/images"), b"", 0o600).unwrap();
         assert_eq!(here().as_deref(), Some("old"));
     }
+
+    #[test]
+    fn a_missing_archive_is_a_fault_only_after_a_failed_download() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        crate::engine::testing::put_file(paths.data_dir.join("agent/images/k3s-airgap-images-amd64.tar"), "");
+        for (target, rule) in [(Some("new"), Rule::K3sImagesMissing), (None, Rule::K3sImagesOld)] {
+            let mut images = Images::default();
+            assert!(!images.is_in_first_attempt());
+            images.update_from_disk(&paths, Some("old"), target, Some("new"));
+            assert_eq!((images.is_in_first_attempt(), images.find_fault()), (true, None));
+
+            images.failure = Some("no source".into());
+            assert!(!images.is_in_first_attempt() && images.find_fault().unwrap().rule == rule);
+        }
+    }
 }

@@ -223,10 +223,147 @@ fn choose_retry_interval(failed_rounds: u32) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::decide::testing::address;
+    use serde_json::json;
+
     use super::*;
+    use crate::engine::RealWorld;
+    use crate::engine::tasks::Probe;
+    use crate::engine::testing::{Idle, Machine, put_file, with_engine};
 
     #[test]
     fn a_failure_that_stays_is_probed_no_more_often_than_a_healthy_network() {
         assert_eq!([1, 10, 100].map(|rounds| choose_retry_interval(rounds).as_secs()), [2, 20, 60]);
+    }
+
+    const SYSTEM: &str = "/api/v1/namespaces/kube-system";
+
+    fn build_prober(real: &mut RealWorld, peers: &watch::Sender<Peers>) -> Prober {
+        let reader = real.context().reader();
+        for name in ["server-ca.crt", "client-k3s-controller.crt", "client-k3s-controller.key"] {
+            put_file(reader.paths.data_dir.join("agent").join(name), "");
+        }
+        Prober {
+            reader,
+            init: InitKind::Systemd,
+            node: "node1".into(),
+            address: address(1),
+            cluster_domain: "cluster.local".into(),
+            started_at: Instant::ZERO,
+            peers: peers.subscribe(),
+            targets: None,
+            failed_rounds: 0,
+        }
+    }
+
+    /// DNS and an ingress, whose only pod is on node 1.
+    fn build_cluster() -> Machine<Idle> {
+        let labels = json!({ "svccontroller.k3s.cattle.io/svcnamespace": "kube-system", "svccontroller.k3s.cattle.io/svcname": "web" });
+        let pod = json!({
+            "metadata": { "labels": labels },
+            "spec": { "nodeName": "node1", "restartPolicy": "Always" },
+            "status": {
+                "hostIP": "10.0.0.1",
+                "conditions": [{ "type": "Ready", "status": "True" }],
+                "containerStatuses": [{ "name": "lb-tcp-80" }],
+            },
+        });
+        let machine = Machine::new(Idle(|_, _| None));
+        machine.with_story(|_, outside| {
+            outside.api.put(&format!("{SYSTEM}/pods/lb"), pod);
+            for name in ["kube-dns", "web"] {
+                outside.api.put(
+                    &format!("{SYSTEM}/services/{name}"),
+                    json!({ "spec": { "clusterIP": "10.43.0.10" } }),
+                );
+                outside.api.put(
+                    &format!("{SYSTEM}/endpoints/{name}"),
+                    json!({ "subsets": [{ "addresses": [{}] }] }),
+                );
+            }
+        });
+        machine
+    }
+
+    #[test]
+    fn a_complete_list_of_targets_is_kept_for_as_long_as_the_prober_had_run() {
+        let machine = build_cluster();
+        machine.call_engine(async |real, _| {
+            let peers = watch::Sender::new(Peers { machines: Vec::new(), floating: Some(address(100)) });
+            let mut prober = build_prober(real, &peers);
+            let mut is_read_at = async |second| {
+                let targets = prober.load_targets(Instant::from_secs(second)).await.unwrap();
+                let found = Vec::from_iter(targets.addresses.into_iter().map(|(target, _)| target));
+                assert_eq!(found, [Target::Dns, Target::OwnIngress, Target::FloatingIngress]);
+                let requests = machine.with_story(|_, outside| std::mem::take(&mut outside.requests));
+                // A server also looks for ServiceLB's pods that have no node.
+                requests.iter().any(|call| call.contains("spec.nodeName%3D&"))
+            };
+            for (second, is_read) in
+                [(50, true), (99, false), (100, true), (1_000, true), (1_599, false), (1_600, true)]
+            {
+                assert_eq!(is_read_at(second).await, is_read, "at {second} s");
+            }
+
+            // This peer has no pod yet.
+            peers.send_modify(|peers| peers.machines.push("node2".into()));
+            assert!(is_read_at(1_601).await && is_read_at(1_602).await);
+        });
+    }
+
+    #[test]
+    fn rounds_are_quick_only_while_they_fail() {
+        with_engine(async |real, _| {
+            let (peers, output) =
+                (watch::Sender::default(), Probe::<Prober>::new(&Default::default()).output);
+            let mut prober = build_prober(real, &peers);
+            assert_eq!(prober.read(&output).await, STEADY_INTERVAL);
+            assert!(
+                output
+                    .peek(Clone::clone)
+                    .is_some_and(|round| round.results.is_empty() && round.source.is_none())
+            );
+
+            muster_sys::edge::fs::remove_tree(&prober.reader.paths.data_dir).unwrap();
+            for seconds in [2, 4] {
+                assert_eq!(prober.read(&output).await.as_secs(), seconds);
+            }
+            assert_eq!([25, 26].map(choose_retry_interval), [LONGEST_RETRY_INTERVAL, STEADY_INTERVAL]);
+        });
+    }
+
+    #[test]
+    fn the_host_asks_dns_too_and_no_ingress_of_the_other_family_is_visited() {
+        with_engine(async |real, _| {
+            let (prober, dns) = (build_prober(real, &watch::Sender::default()), ([10, 43, 0, 10], 53).into());
+            let mut addresses = vec![(Target::Dns, dns)];
+            prober.add_dns_targets(&mut addresses).await;
+            assert_eq!(
+                addresses,
+                [(Target::Dns, dns), (Target::HostDns, dns)],
+                "this host has no name server"
+            );
+            assert_eq!(prober.visit_ingress(Target::OwnIngress, "[::1]:80".parse().unwrap()).await, None);
+        });
+    }
+
+    #[test]
+    fn the_errors_of_probes_come_in_their_order() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let closed =
+            tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap().block_on(async {
+                let socket = tokio::net::TcpSocket::new_v4().unwrap();
+                socket.bind(([127, 0, 0, 1], 0).into()).map(|()| socket).unwrap()
+            });
+        with_engine(async |real, _| {
+            let probes =
+                [listener.local_addr(), closed.local_addr()].map(|at| NetworkProbe::Connect(at.unwrap()));
+            let (source, errors) =
+                build_prober(real, &watch::Sender::default()).send(&[], probes.into()).await;
+            assert_eq!(
+                (source, Vec::from_iter(errors.iter().map(Option::is_some))),
+                (None, vec![false, true])
+            );
+        });
     }
 }

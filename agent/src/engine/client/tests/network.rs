@@ -1,5 +1,6 @@
 //! The addresses that the probes of the pods' network use.
 
+use muster_features::pod_tests::network::Target;
 use serde_json::{Value, json};
 
 use super::store;
@@ -55,5 +56,23 @@ fn only_what_must_answer_is_probed() {
         (Some((POLICY, policy)), "10.43.0.1:443 10.43.0.10:53 10.42.2.5:9"),
     ] {
         assert_eq!(list_addresses(change), addresses);
+    }
+}
+
+#[test]
+fn a_service_lacks_its_port_only_if_no_other_node_serves_it() {
+    let mut pod = build_pod(1);
+    pod["spec"]["nodeName"] = json!("");
+    pod["status"] =
+        json!({ "conditions": [{ "type": "PodScheduled", "status": "False", "message": "no free ports" }] });
+    for (ingress, is_portless) in [(json!([]), true), (json!([{ "ip": "10.0.0.2" }]), false)] {
+        let service = json!({ "spec": { "clusterIP": "10.43.0.80" }, "status": { "loadBalancer": { "ingress": ingress } } });
+        let machine = store([
+            ("/api/v1/namespaces/kube-system/pods/lb-1", pod.clone()),
+            ("/api/v1/namespaces/kube-system/services/traefik", service),
+        ]);
+        let found = machine.call_api(async |api| api.find_portless_service().await).unwrap();
+        let expected = is_portless.then(|| Target::PortlessService("kube-system/traefik".into()));
+        assert_eq!(found.map(|(target, _)| target), expected);
     }
 }

@@ -1,5 +1,6 @@
 //! A claim's local volume is on node 2. It moves to node 3, or outlasts its Node.
 
+use muster_core::types::Known;
 use muster_core::types::labels::OUT_OF_SERVICE;
 use muster_sys::edge::http::HttpResponse;
 use serde_json::{Value, json};
@@ -171,4 +172,52 @@ fn a_volume_creates_no_empty_directory_once_its_node_is_deleted() {
     assert_eq!(machine.effects(), ["DELETE /api/v1/nodes/node3"]);
     delete("node2");
     assert_volume_on(&machine, "node2");
+}
+
+#[test]
+fn a_claim_is_on_the_node_of_its_volume_until_the_volume_is_released() {
+    let machine = build_cluster();
+    machine.call_api(async |api| {
+        for (name, claims) in [("node2", vec!["shop/data".to_owned()]), ("node3", Vec::new())] {
+            assert_eq!(api.local_volumes(api.node(name).await.yes().unwrap()).await, Known::Yes(claims));
+        }
+        assert_eq!(api.locate_local_claims().await.unwrap(), [("shop/data".into(), "node2".into())].into());
+        machine.with_story(|_, outside| {
+            outside.api.merge(VOLUME, &json!({ "status": { "phase": "Released" } }))
+        });
+        assert!(api.locate_local_claims().await.unwrap().is_empty());
+    });
+}
+
+#[test]
+fn a_saved_volume_is_reported_once_no_command_can_be_at_work_on_it() {
+    for (created, is_reported) in [("2026-12-19T20:50:00Z", true), ("2026-12-19T21:01:00Z", false)] {
+        let key = "muster.internal/rebind";
+        let metadata = json!({ "labels": { key: "true" }, "annotations": { key: "shop/data" }, "creationTimestamp": created });
+        let machine = super::store([(
+            "/api/v1/namespaces/kube-system/configmaps/saved",
+            json!({ "metadata": metadata }),
+        )]);
+        let list = machine.call_api(async |api| api.list_local_claims().await).unwrap();
+        assert_eq!(list.interrupted.iter().any(|rebind| rebind.claim == "shop/data"), is_reported);
+    }
+}
+
+#[test]
+fn a_failed_mount_shows_that_a_claim_lacks_its_directory() {
+    let machine = build_cluster();
+    let lacks_directory =
+        || machine.call_api(async |api| api.list_local_claims().await).unwrap().claims[0].lacks_directory;
+    machine.with_story(|_, outside| outside.api.put(POD, build_pod(json!({ "phase": "Pending" }))));
+    assert!(!lacks_directory());
+
+    machine.with_story(|_, outside| {
+        let event = json!({
+            "reason": "FailedMount",
+            "message": "MountVolume.SetUp failed for volume \"pvc-1\" : /storage/pvc-1 is not a directory",
+            "involvedObject": { "uid": outside.api.get(POD)["metadata"]["uid"] },
+        });
+        outside.api.put("/api/v1/namespaces/shop/events/db", event);
+    });
+    assert!(lacks_directory());
 }

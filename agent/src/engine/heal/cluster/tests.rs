@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use muster_core::decide::heal::Reach;
 use muster_core::decide::testing::{address, etcd_voter, peer};
-use muster_core::founding::testing::id;
+use muster_core::founding::testing::{certificate, id};
 use muster_core::ledger::Record;
 use muster_core::types::labels::OUT_OF_SERVICE;
 use muster_sys::edge::http::HttpResponse;
@@ -370,4 +370,42 @@ fn a_machine_is_not_cordoned_for_a_reboot_that_would_lose_a_pod() {
             machine.with_story(|_, outside| outside.api.get(&path)["spec"]["unschedulable"] == true);
         assert_eq!((left.unwrap().len(), is_cordoned), (1, !is_lost), "{metadata}");
     }
+}
+
+fn become_member(real: &RealWorld, role: Role) {
+    real.edit_record(|record| {
+        record.certificate = Some(certificate(2));
+        record.data = Data::member(role, &certificate(2));
+    });
+}
+
+#[test]
+fn only_a_server_marks_its_node_and_it_keeps_an_operators_answer_to_the_autoscaler() {
+    let path = format!("{NODES}/node1");
+    for (before, after) in [(None, "true"), (Some("false"), "false")] {
+        let machine = Machine::new(Idle(|_, _| None));
+        let annotated = json!({ "metadata": { "annotations": { SCALE_DOWN_DISABLED: before } } });
+        machine.with_story(|_, outside| outside.api.merge(&path, &annotated));
+        let identity = machine.call_engine(async |real, _| {
+            assert!(matches!(real.mark_own_node().await.unwrap(), Outcome::Refused(_)));
+            become_member(real, Role::Server);
+            assert_eq!(real.mark_own_node().await.unwrap(), Outcome::Done);
+            assert_eq!(real.record_instance(&"aws:///a/i-1".into()).await.unwrap(), Outcome::Done);
+            real.node.id.clone()
+        });
+
+        let metadata = machine.with_story(|_, outside| outside.api.get(&path)["metadata"].clone());
+        let annotations = [IDENTITY, INSTANCE, SCALE_DOWN_DISABLED].map(|key| &metadata["annotations"][key]);
+        assert_eq!(annotations, [identity.as_str(), "aws:///a/i-1", after]);
+        assert!(metadata["labels"][CONTROL_PLANE].is_null());
+    }
+}
+
+#[test]
+fn an_agent_uses_its_kubelets_certificate() {
+    Machine::new(Idle(|_, _| None)).call_engine(async |real, _| {
+        assert_eq!(real.kube_client().role, K3sRole::Server);
+        become_member(real, Role::Agent);
+        assert_eq!(real.kube_client().role, K3sRole::Agent);
+    });
 }

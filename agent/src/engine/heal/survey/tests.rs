@@ -300,3 +300,48 @@ fn a_machine_that_can_wait_repeats_its_drain_until_a_slow_pod_has_ended() {
         }
     });
 }
+
+#[test]
+fn a_machine_that_its_cloud_has_terminated_is_read_while_it_has_a_node() {
+    let machine = build_cluster();
+    machine.with_story(|_, outside| outside.api.put("/api/v1/nodes/node4", json!({})));
+    machine.call_engine(async |real, _| {
+        start(real, SurveyInput { terminated: ["node4".into(), "gone".into()].into(), ..ask_servers() });
+        assert_eq!(list_names(&read_after(real, 10).await), ["node1", "node2", "node3", "node4"]);
+    });
+    assert_eq!(count_requests(&machine, "GET /api/v1/nodes/gone"), 0);
+}
+
+#[test]
+fn only_a_healer_in_a_cloud_watches_the_kubelets() {
+    for has_cloud in [true, false] {
+        let machine = build_cluster();
+        let lease = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/node2";
+        machine.with_story(|_, outside| outside.api.put(lease, json!({})));
+        machine.call_engine(async |real, _| {
+            start(real, SurveyInput { has_cloud, ..ask_servers() });
+            assert_eq!(read_after(real, 20).await.overdue.contains("node2"), has_cloud);
+        });
+    }
+}
+
+#[test]
+fn a_round_wakes_the_loop_only_if_it_has_found_a_change() {
+    let machine = build_cluster();
+    machine.call_engine(async |real, _| {
+        let wake = Arc::default();
+        let (mut survey, surveyor) =
+            (Survey::new(&wake), Surveyor { wake: Arc::clone(&wake), ..real.surveyor() });
+        let mut wakes_after = async |input: SurveyInput| {
+            survey.run_if(true, surveyor.clone(), input);
+            sleep(Duration::from_secs(7)).await;
+            crate::engine::testing::is_woken(&wake).await
+        };
+        assert!(wakes_after(ask_servers()).await && !wakes_after(ask_servers()).await);
+        assert!(wakes_after(SurveyInput::default()).await, "no server is probed any more");
+        assert!(wakes_after(SurveyInput { turn_wanted: true, ..SurveyInput::default() }).await);
+
+        machine.with_story(|_, outside| outside.api.remove(NODE_2));
+        assert!(wakes_after(SurveyInput { turn_wanted: true, ..SurveyInput::default() }).await);
+    });
+}

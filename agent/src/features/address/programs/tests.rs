@@ -125,3 +125,29 @@ fn keepalived_decides_alone_soon_after_muster_has_stopped() {
         }
     });
 }
+
+#[test]
+fn after_a_fault_the_programs_are_left_alone_until_the_next_full_check() {
+    let Balancer { machine, mut worker } = Balancer::with_file("global\n");
+    let fault = Some(Why::new(Rule::BalancerProgramFailed, "", ""));
+    for (earlier, is_full_check, remaining) in
+        [(&None, false, &None), (&fault, false, &fault), (&fault, true, &None)]
+    {
+        lock(&worker.fault).clone_from(earlier);
+        let configs = vec![(Program::Haproxy, MANAGED_HEADER.to_owned())];
+        assert_eq!(machine.call_api(async |_| worker.apply_all(configs, is_full_check).await), *remaining);
+    }
+}
+
+#[test]
+fn a_program_is_stopped_if_it_runs_or_starts_at_boot() {
+    for (state, is_enabled, is_stopped) in
+        [("active", false, true), ("inactive", true, true), ("inactive", false, false)]
+    {
+        let machine = Balancer::with_file(MANAGED_HEADER).machine;
+        machine.with_story(|host, _| (host.state, host.is_enabled) = (state, is_enabled));
+        machine.call_api(async |_| stop_and_restore_config(Program::Haproxy, &Systemd).await).unwrap();
+        assert_eq!(machine.effects().iter().any(|call| call.starts_with("run systemctl stop")), is_stopped);
+        assert!(!machine.with_story(|_, outside| outside.has(FILE)));
+    }
+}
