@@ -1,17 +1,19 @@
 //! k3s has just started on this server.
 
 use muster_core::config::Settings;
-use muster_core::decide::Observed;
+use muster_core::decide::{Observed, Readings};
 use muster_core::feature::PodResult;
-use muster_core::gossip::Claim;
+use muster_core::gossip::{Claim, PodTestClaim};
 use muster_core::ledger::Record;
-use muster_features::pod_tests::PodTests;
+use muster_core::types::labels::POD_TEST;
+use muster_features::pod_tests::{PodAnswer, PodTests};
 use muster_sys::edge::http::HttpResponse;
 use serde_json::json;
 
 use crate::engine::testing::Need::Own;
 use crate::engine::testing::{
-    Expected, Machine, Outside, OwnFact, Request, Story, peers_act, reply, survives_every_fault,
+    Expected, Machine, Outside, OwnFact, Request, Story, TICK, claims_of, peers_act, reply,
+    survives_every_fault,
 };
 
 const POD: &str = "/api/v1/namespaces/kube-system/pods/muster-test-node1";
@@ -108,4 +110,105 @@ fn a_pod_that_came_before_the_network_is_replaced_within_seconds() {
 
     assert_eq!(machine.with_story(|story, _| story.pods_created), 2);
     assert!((machine.scene().now - began).as_secs() <= 20);
+}
+
+const OTHERS_POD: &str = "/api/v1/namespaces/kube-system/pods/muster-test-node4";
+const OTHERS_NODE: &str = "/api/v1/nodes/node4";
+
+/// The agent node 4 asks for a test, and its pod never starts.
+struct StuckAgent {
+    asks: bool,
+    is_api_down: bool,
+}
+
+impl Story for StuckAgent {
+    type Driver = super::PodTestDriver;
+    const STEPS: &[Expected] = &[];
+
+    fn list() -> Vec<Self> {
+        Vec::new()
+    }
+
+    fn edit_readings(&mut self, _: &Outside, readings: &mut Readings) {
+        // Node 1 is the only server that is left to run the test.
+        for other in claims_of(readings) {
+            other.role = muster_core::gossip::Role::Agent;
+        }
+        let agent = claims_of(readings).last().unwrap();
+        agent.name = "node4".into();
+        agent.restart.pod_test =
+            self.asks.then(|| PodTestClaim { since: 1, image: "pause".into(), failure: None }.into());
+    }
+
+    fn answer(&mut self, _: &mut Outside, _: &Request) -> Option<HttpResponse> {
+        self.is_api_down.then(|| reply(503, "no leader"))
+    }
+
+    fn is_at_goal(&self, _: &Outside) -> bool {
+        true
+    }
+
+    fn is_safe(&self, _: &Outside) -> bool {
+        true
+    }
+}
+
+fn begin_test(node: serde_json::Value) -> Machine<StuckAgent> {
+    let machine = Machine::new(StuckAgent { asks: true, is_api_down: false });
+    machine.with_story(|_, outside| outside.api.put(OTHERS_NODE, node));
+    machine
+}
+
+fn read_answer(machine: &Machine<StuckAgent>) -> Option<PodResult> {
+    let text = machine
+        .with_story(|_, outside| outside.api.get(OTHERS_NODE)["metadata"]["annotations"][POD_TEST].clone());
+    Some(serde_json::from_str::<PodAnswer>(text.as_str()?).unwrap().result)
+}
+
+fn count_seconds_until(
+    machine: &mut Machine<StuckAgent>,
+    condition: impl Fn(&Machine<StuckAgent>) -> bool,
+) -> u64 {
+    let mut seconds = 0;
+    machine.run_until("the condition holds", |machine| {
+        seconds += TICK.as_secs();
+        condition(machine)
+    });
+    seconds
+}
+
+#[test]
+fn an_obstacle_fails_the_test_sooner_than_a_wait_and_a_withdrawn_request_leaves_nothing() {
+    let taint = json!({ "key": "node.kubernetes.io/disk-pressure", "effect": "NoSchedule" });
+    for (node, seconds, cause) in [
+        (json!({ "spec": { "taints": [taint] } }), 40..=55, "disk-pressure"),
+        (json!({}), 75..=90, "has not placed"),
+    ] {
+        let mut machine = begin_test(node);
+        let took = count_seconds_until(&mut machine, |machine| read_answer(machine).is_some());
+        assert!(seconds.contains(&took), "{took} s");
+        assert!(matches!(read_answer(&machine), Some(PodResult::Failed(found)) if found.contains(cause)));
+        for _ in 0..4 {
+            machine.tick();
+        }
+        assert_eq!(machine.effects().iter().filter(|call| call.starts_with("PATCH ")).count(), 1);
+
+        machine.with_story(|agent, _| agent.asks = false);
+        machine.run_until("the answer is gone", |machine| read_answer(machine).is_none());
+        assert!(!machine.with_story(|_, outside| outside.api.has(OTHERS_POD)));
+    }
+}
+
+#[test]
+fn a_pod_is_replaced_after_two_minutes_and_a_test_without_the_api_ends_after_forty_seconds() {
+    let mut machine = begin_test(json!({}));
+    let took = count_seconds_until(&mut machine, |machine| {
+        machine.effects().contains(&format!("DELETE {OTHERS_POD}"))
+    });
+    assert!((120..=135).contains(&took), "{took} s");
+
+    machine.with_story(|agent, _| agent.is_api_down = true);
+    let took =
+        count_seconds_until(&mut machine, |machine| machine.shows("the pod test of node4 could not run"));
+    assert!((35..=60).contains(&took), "{took} s");
 }

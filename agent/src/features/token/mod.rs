@@ -300,3 +300,6 @@ impl TokenDriver {
 
 #[cfg(test)]
 mod stories;
+
+#[cfg(test)]
+mod tests;
