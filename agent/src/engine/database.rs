@@ -346,6 +346,15 @@ mod tests {
     }
 
     #[test]
+    fn a_database_that_was_not_inspected_yet_is_unknown_and_not_absent() {
+        with_engine(async |real, seen| {
+            real.settings.k3s.datastore = Some(build_database());
+            let database = Database::new(&real.settings, real.database.token.clone(), &real.wake);
+            assert!(matches!(database.seen(seen.now), Known::Unknown(_)));
+        });
+    }
+
+    #[test]
     fn a_missing_password_file_is_the_cause_of_every_failure() {
         with_engine(async |real, _| {
             real.settings.k3s.datastore = Some(build_database());
