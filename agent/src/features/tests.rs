@@ -6,7 +6,10 @@ use muster_sys::manual::sources;
 fn forbid(path: &str, words: &[&str]) {
     let mut files = sources();
     files.retain(|file| {
-        file.to_string_lossy().contains(path) && !file.ends_with("tests.rs") && !file.ends_with("stories.rs")
+        let is_test = file.ends_with("tests.rs")
+            || file.ends_with("stories.rs")
+            || file.parent().is_some_and(|folder| folder.ends_with("tests"));
+        file.to_string_lossy().contains(path) && !is_test
     });
     assert!(!files.is_empty(), "nothing is below {path}");
 
