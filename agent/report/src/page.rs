@@ -13,7 +13,7 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 use muster_core::gossip::Role;
 use muster_core::status::Status;
 use muster_core::status::findings::{Finding, FixedBy};
-use muster_core::status::headline::{describe_serving_verb, headline};
+use muster_core::status::headline::headline;
 use muster_core::types::{Phase, format_duration, yes_or_no};
 use muster_sys::edge::clock::utc_minute;
 use ring::digest::{SHA256, digest};
@@ -99,7 +99,7 @@ pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64
                 header {
                     p class="where" {
                         span { "Cluster " b { (name(&status.cluster)) } } " "
-                        span { "as " b { (name(&status.node.name)) } " knows it" } " "
+                        span { "as seen from " b { (name(&status.node.name)) } } " "
                         span { (utc_time_of_day(now)) " UTC" }
                     }
                     p.level { i aria-hidden="true" { (sign) } (label) }
@@ -208,6 +208,7 @@ fn list_voters(status: &Status) -> Vec<(&String, VoterState)> {
     if status.k3s.voter == Some(true) && !status.k3s.voters.contains_key(own_name) {
         voters.push((own_name, VoterState::Votes));
     }
+    voters.sort_unstable_by_key(|(name, _)| *name);
     voters
 }
 
@@ -218,13 +219,13 @@ fn voters(status: &Status) -> Markup {
     let unknown = all.iter().filter(|(_, state)| *state == VoterState::Unknown).count();
     let class_sign_and_label = |state: VoterState| match state {
         VoterState::Votes => ("well", "✓", ""),
-        VoterState::DoesNotVote => ("unwell", "!", "does not vote"),
+        VoterState::DoesNotVote => ("unwell", "!", "not healthy"),
         VoterState::Unknown => ("unknown", "?", "not known"),
-        VoterState::Silent => ("silent", "×", "silent"),
+        VoterState::Silent => ("silent", "×", "unreachable"),
     };
     html! {
         section {
-            h2 { "Who " (describe_serving_verb(status, 1)) }
+            h2 { "Control plane" }
             p.lead {
                 @if all.is_empty() { "Not known" } @else { (voting) " of " (all.len().max(status.wanted.servers)) }
                 @if unknown > 0 { ", " (unknown) " not known" }
@@ -249,7 +250,7 @@ fn leader(status: &Status) -> Markup {
         (None, Role::Server) => ("Not known", "etcd's leader is unknown here"),
         (None, _) => ("Not known here", "only servers know etcd's leader"),
     };
-    fact("Who leads", lead, more)
+    fact("etcd leader", lead, more)
 }
 
 fn address(status: &Status) -> Markup {

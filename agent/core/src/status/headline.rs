@@ -322,16 +322,6 @@ impl<'a> ClusterSummary<'a> {
     }
 }
 
-/// The verb for the servers' work: they vote in etcd, or serve from an external database.
-pub fn describe_serving_verb(status: &Status, servers: usize) -> &'static str {
-    match (status.vitals.datastore.is_some(), servers) {
-        (false, 1) => "votes",
-        (false, _) => "vote",
-        (true, 1) => "serves",
-        (true, _) => "serve",
-    }
-}
-
 /// Such as `node1 has not answered for 55 s, node2 for 40 s`. Of many nodes, it names only the one silent for longest.
 fn describe_silence(silent: &[SilentMachine<'_>]) -> Option<String> {
     let [(first, seconds), rest @ ..] = silent else { return None };

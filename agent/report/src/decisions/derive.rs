@@ -45,7 +45,7 @@ pub fn of_record(own_id: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
         decisions.push(of_data_change(&old.data, &new.data).with_evidence(moved_aside));
     }
     if new.served && !old.served {
-        let detail = "it serves for the first time under this certificate: what is missing from now on is a degradation";
+        let detail = "became ready in this cluster for the first time. From now on, a failed check is reported as degraded";
         decisions.push(Decision::new(Kind::Verdict, "this node", "served", detail));
     }
     decisions

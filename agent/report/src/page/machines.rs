@@ -30,7 +30,7 @@ impl MachineState {
     /// The state's class in the style sheet, its sign, and the sign's meaning.
     fn appearance(self) -> (&'static str, &'static str, &'static str) {
         match self {
-            Self::Silent => ("silent", "×", "silent"),
+            Self::Silent => ("silent", "×", "unreachable"),
             Self::Unhealthy => ("unwell", "!", "not healthy"),
             Self::Unknown => ("unknown", "?", "not known"),
             Self::Starting => ("coming", "…", "on the way"),
@@ -50,7 +50,7 @@ impl MachineRow<'_> {
     fn role(&self) -> &'static str {
         match (self.peer.role, self.votes) {
             _ if self.peer.balances => "balancer",
-            (Role::Server, true) => "server, votes",
+            (Role::Server, true) => "server, etcd member",
             (Role::Server, false) => "server",
             (Role::Agent, _) => "agent",
             (Role::Undecided | Role::Unknown, _) => "role not known",
@@ -60,10 +60,10 @@ impl MachineRow<'_> {
 
 fn describe(peer: &StatusPeer) -> (MachineState, String) {
     if !peer.live {
-        let silence = peer.silent_seconds.map(|seconds| format!("silent for {}", time(seconds)));
+        let silence = peer.silent_seconds.map(|seconds| format!("unreachable for {}", time(seconds)));
         return (
             MachineState::Silent,
-            silence.unwrap_or_else(|| "silent since Muster started here".to_owned()),
+            silence.unwrap_or_else(|| "unreachable since Muster started here".to_owned()),
         );
     }
 
@@ -183,7 +183,7 @@ fn squares(machines: &[&MachineRow<'_>]) -> Markup {
     }
 }
 
-/// How many machines are in each state: `97 healthy, 2 silent`.
+/// How many machines are in each state: `97 healthy, 2 unreachable`.
 fn count_by_state(machines: &[&MachineRow<'_>]) -> String {
     let mut parts = Vec::new();
     for state in MachineState::ALL.into_iter().rev() {

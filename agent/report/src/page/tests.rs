@@ -88,9 +88,9 @@ fn it_answers_what_an_operator_asks_in_that_order() {
             "Control plane: 3 of 3 up; 1 agent; all nodes Ready",
             "Machines 3 servers, 1 agent",
             "Zone a",
-            "node3 server, votes serving",
-            "Who votes 3 of 3",
-            "Who leads node3 leads etcd",
+            "node3 server, etcd member serving",
+            "Control plane 3 of 3",
+            "etcd leader node3 leads etcd",
             "API address node2 holds 10.0.0.100, for 60 s",
             "This machine Serving for 2 h",
             "Changed in the last hour 03:31:50 node3 votes again",
@@ -112,9 +112,9 @@ fn what_is_wrong_comes_with_what_to_do() {
             "node2 has not answered for 75 s; it will be replaced in 3 min 45 s at the earliest",
             "What is wrong, and what to do",
             "Muster is fixing it node2 does not answer for 75 s it will be replaced in",
-            "node2 server silent for 75 s",
-            "Who votes 2 of 3",
-            "node2 silent",
+            "node2 server unreachable for 75 s",
+            "Control plane 2 of 3",
+            "node2 unreachable",
         ],
     );
     // The loop of an agent may hang, and its page is still served.
@@ -145,7 +145,7 @@ fn a_database_outside_has_its_own_words_and_no_etcd() {
         &[
             "Healthy Control plane: 2 of 2 up; 2 agents; all nodes Ready",
             "node1 server serving",
-            "Who serves 2 of 2",
+            "Control plane 2 of 2",
             "The database Answers Kind PostgreSQL 15.8 Host db.example.org:5432 Name k3s Backed up 2 h ago",
             "Newest backup of the configuration 10 min ago On node1, node3 In a bucket no",
         ],
@@ -167,7 +167,10 @@ fn a_database_outside_has_its_own_words_and_no_etcd() {
 
     // There is no list of members here, but a silent server is still reported as missing.
     (status.peers[0].live, status.peers[0].silent_seconds) = (false, Some(75));
-    assert_contains(&words(&shown(&status, &[])), &["node2 has not answered for 75 s", "Who serves 1 of 2"]);
+    assert_contains(
+        &words(&shown(&status, &[])),
+        &["node2 has not answered for 75 s", "Control plane 1 of 2"],
+    );
 }
 
 #[test]
@@ -181,8 +184,8 @@ fn what_is_not_known_is_shown_as_not_known() {
             "For you a cause",
             "do this",
             "1 machine without a role",
-            "Who votes Not known",
-            "Who leads Not known",
+            "Control plane Not known",
+            "etcd leader Not known",
             "API address Not known",
             "address not known",
             "Node is Ready not known",
@@ -196,7 +199,7 @@ fn what_is_not_known_is_shown_as_not_known() {
         &words(&shown(&status, &[])),
         &[
             "node4 agent serving; whether it is Ready is not known",
-            "Who votes 1 of 3, 2 not known",
+            "Control plane 1 of 3, 2 not known",
             "node1 not known",
             "node2 not known",
         ],
@@ -239,9 +242,15 @@ fn many_machines_are_squares_and_the_exceptions_have_names() {
     let text = words(&html);
     assert_contains(
         &text,
-        &["3 servers, 297 agents", "299 healthy", "1 silent", "Zone a", "Exceptions node252 agent in zone"],
+        &[
+            "3 servers, 297 agents",
+            "299 healthy",
+            "1 unreachable",
+            "Zone a",
+            "Exceptions node252 agent in zone",
+        ],
     );
-    assert!(html.contains("aria-label=\"99 healthy, 1 silent\""));
+    assert!(html.contains("aria-label=\"99 healthy, 1 unreachable\""));
     // A whole zone is away: a few names, and how many there are.
     for peer in status.peers.iter_mut().skip(2).filter(|peer| peer.zone == "c") {
         (peer.live, peer.silent_seconds) = (false, Some(400));

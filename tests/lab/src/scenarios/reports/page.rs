@@ -130,7 +130,7 @@ pub(super) fn cluster(ctx: &mut Context) -> Result<()> {
             "Healthy",
             "Control plane: 3 of 3 up",
             "Machines 3 servers",
-            "Who votes 3 of 3",
+            "Control plane 3 of 3",
             "leads etcd",
             "This machine Serving for",
             "Changed in the last hour",
@@ -143,10 +143,10 @@ pub(super) fn cluster(ctx: &mut Context) -> Result<()> {
 
     three.power_cut()?;
     let silent = format!("{} does not answer", three.name);
-    says(ctx, one, &["Needs you", "has not answered for", "For you", &silent, "Who votes 2 of 3"], 60)?;
+    says(ctx, one, &["Needs you", "has not answered for", "For you", &silent, "Control plane 2 of 3"], 60)?;
     // Without a quorum there is no API, but the page still works.
     two.power_cut()?;
-    says(ctx, one, &["Needs you", "has no quorum", "For you", "Who votes"], 60)?;
+    says(ctx, one, &["Needs you", "has no quorum", "For you", "Control plane"], 60)?;
     for host in [two, three] {
         host.start()?;
     }
