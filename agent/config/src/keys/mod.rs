@@ -247,7 +247,7 @@ keys! {
     K3sAgentConfig "k3s.agent-config" Cluster Workers Table table(),
         "Additional k3s flags for agents.";
     K3sAllowChange "k3s.allow-change" Cluster Workers List list(&[]),
-        "k3s flags that you allow Muster to change, even though the change [needs more than a restart](configuration.md#changing-a-flag-of-k3s), such as `flannel-backend`. Also list flags of a newer k3s here if Muster does not know them.";
+        "The k3s flags that you allow Muster to change, even though the change [needs more than a restart](configuration.md#changing-a-flag-of-k3s), such as `flannel-backend`. Also list flags of a newer k3s here if Muster does not know them.";
     HostSkip "host.skip" Cluster Workers List list(&[]),
         "Names of the [host checks](host-rows.md) to skip.";
     HostModules "host.modules" ["wireguard", "ip_vs"] Cluster Workers List list(&[]),
