@@ -42,7 +42,13 @@ impl Suite {
             Kind::Overlapping => Self {
                 name: "pairs",
                 command: "cargo sim --overlapping",
-                failed_once: &[197_417_658_527, 744_008_289_134, 744_008_289_193, 750_884_698_132],
+                failed_once: &[
+                    197_417_658_527,
+                    356_748_982_734,
+                    744_008_289_134,
+                    744_008_289_193,
+                    750_884_698_132,
+                ],
                 ..UPGRADING
             },
             Kind::Adopting => {

@@ -60,7 +60,10 @@ pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_re
         }
         // The recovery has not begun yet, or the ledger is unreadable.
         _ => {
-            let blocker = refusal.unwrap_or_else(describe_undelivered);
+            // A machine reads no request while it moves its data aside, which can take long.
+            let is_discarding = record.is_some_and(|record| matches!(record.data, Data::Discarding { .. }));
+            let wait = if is_discarding { explain_not_serving(status) } else { describe_undelivered() };
+            let blocker = refusal.unwrap_or(wait);
             return Receipt::from_steps(id, Step::sequence(&STEPS, INFORM, NO_NOTE), Some(blocker));
         }
     };

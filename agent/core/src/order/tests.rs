@@ -202,6 +202,8 @@ fn a_recovery_is_done_only_when_it_has_begun_and_the_others_are_back() {
     assert_eq!(cause(&recover::read_recovery(&status, Some(&before), 0, true)), Some(Cause::Undelivered));
     assert_eq!(cause(&recover::read_recovery(&status, Some(&before), 0, false)), Some(Cause::Cancelled));
     assert_eq!(recover::read_recovery(&status, Some(&after), 0, false).state, State::Done);
+    let leaving = before.with_data(Data::Discarding { reason: "told to leave".into() });
+    assert_eq!(cause(&recover::read_recovery(&status, Some(&leaving), 0, true)), Some(Cause::Machine));
 
     let read = |data| recover::read_recovery(&status, Some(&after.with_data(data)), 0, false);
     let resetting =

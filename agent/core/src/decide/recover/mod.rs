@@ -234,7 +234,10 @@ fn recover_on_request(seen: &Observed, certificate: &Certificate) -> Option<Rule
     if let Some(refusal) = refuse_other_survivor(seen, request) {
         return Some(refusal);
     }
-    if !is_server_of_cluster(seen, certificate) || seen.k3s.server_data.yes().is_none() {
+    if let Known::Unknown(unread) = &seen.k3s.server_data {
+        return refused(format!("{} cannot be read: {}", unread.what, unread.cause));
+    }
+    if !is_server_of_cluster(seen, certificate) || seen.k3s.server_data.is_absent() {
         return refused("this machine holds no data of a server that was a member".to_owned());
     }
     if let Err(refusal) = admit_now(seen, Operation::Recover) {
