@@ -29,7 +29,7 @@ pub fn with_engine<T>(work: impl AsyncFnOnce(&mut RealWorld, &Observed) -> T) ->
 }
 
 impl RealWorld {
-    /// What a driver gets of this machine.
+    /// Returns the context in which a driver acts on this machine.
     pub(crate) fn context(&mut self) -> Context<'_> {
         self.split_off_drivers().1
     }

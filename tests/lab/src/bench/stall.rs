@@ -1,4 +1,4 @@
-//! What a stall of etcd's leader costs the API's clients, with k3s's election timeout and with a shorter one.
+//! Counts the API calls that fail when etcd's leader stalls, with k3s's election timeout and with a shorter one.
 
 use std::path::Path;
 use std::thread::sleep;
@@ -19,11 +19,11 @@ use crate::view;
 
 const CALL_INTERVAL: Duration = Duration::from_millis(200);
 /// Longer than etcd's own timeout of a request, so that every failure is an answer of the API.
-const PATIENCE: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Kubernetes's controllers give up on a renewal of their Lease after this time.
 const SLOW_CALL: Duration = Duration::from_secs(5);
 /// Calls continue for so long after a stall, because an election may outlast it.
-const AFTERMATH: Duration = Duration::from_secs(3);
+const TIME_AFTER_STALL: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -120,12 +120,12 @@ fn stall_under_load(
 ) -> Result<Vec<Call>> {
     std::thread::scope(|scope| {
         let stall = scope.spawn(|| stall(leader, stalled, length));
-        let end = Instant::now() + length + AFTERMATH;
+        let end = Instant::now() + length + TIME_AFTER_STALL;
 
         let mut clients = Vec::new();
         for server in servers.iter().cycle().take_while(|_| Instant::now() < end) {
             for is_write in [true, false] {
-                clients.push(scope.spawn(move || api.time_call(server, is_write, PATIENCE)));
+                clients.push(scope.spawn(move || api.time_call(server, is_write, CALL_TIMEOUT)));
             }
             sleep(CALL_INTERVAL);
         }
