@@ -15,6 +15,7 @@ use muster_core::profile::Manager;
 use muster_core::types::Known;
 use muster_sys::edge::net::metadata_block;
 use muster_sys::edge::systemd::transient;
+use muster_sys::edge::task::try_blocking;
 use muster_sys::edge::{exec, fs};
 
 use crate::facts::sysctl::key_path;
@@ -299,7 +300,7 @@ async fn swap_call(
     call: impl FnOnce(&CString) -> i32 + Send + 'static,
 ) -> Result<(), HostError> {
     let area = path.clone();
-    let result = tokio::task::spawn_blocking(move || {
+    let result = try_blocking(move || {
         let area = CString::new(area).map_err(|_| std::io::ErrorKind::InvalidInput)?;
         if call(&area) == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
     })

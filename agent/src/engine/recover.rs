@@ -24,6 +24,7 @@ use muster_k3s::backup::snapshot;
 use muster_k3s::config::place;
 use muster_k3s::data::reset::{self, ResetFiles, unfinished, wal};
 use muster_sys::edge::systemd::Init;
+use muster_sys::edge::task::try_blocking;
 use muster_sys::edge::{clock, fs};
 use tokio::sync::Notify;
 
@@ -210,7 +211,7 @@ impl RealWorld {
             is_voter: wal::is_voter(&logs) == Known::Yes(true),
             revision: snapshot::read_revision(&member.join("snap/db")).ok(),
         };
-        let files = tokio::task::spawn_blocking(read).await.unwrap_or_default();
+        let files = try_blocking(read).await.unwrap_or_default();
         self.reset.cached_etcd_files = Some((clock::now(), files));
         files
     }
@@ -268,7 +269,7 @@ impl RealWorld {
                 return Ok(());
             }
 
-            let prepared = tokio::task::spawn_blocking(move || {
+            let prepared = try_blocking(move || {
                 prepare_data_for_reset(&paths, number, &files.log)?;
                 if spec.encrypts()
                     && let Some(snapshot) = backup_file

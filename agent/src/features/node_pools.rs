@@ -8,6 +8,7 @@ use muster_core::config::pools::Pools;
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
+use muster_core::types::CollectMap;
 use muster_features::node_pools::{NodePools, UpdateNodes, may_remove};
 use muster_kube::pools::{NodeUpdate, list_differences, list_weakened};
 use muster_kube::{KubeError, NodeInfo};
@@ -106,7 +107,7 @@ impl Driver for PoolDriver {
         // Only the one server that manages Muster's objects in the API searches.
         if seen.manages_objects() {
             let mut zones: BTreeMap<String, String> =
-                seen.live_members().map(|member| (member.name.clone(), member.zone.clone())).collect();
+                seen.live_members().map(|member| (member.name.clone(), member.zone.clone())).collect_map();
             zones.insert(seen.node.name.to_string(), seen.core.zone(context.settings).to_owned());
             zones.retain(|_, zone| !zone.is_empty());
             let previous = self.wanted.send_replace(Wanted {

@@ -16,6 +16,7 @@ use muster_k3s::service::end_pods::EndPods;
 use muster_k3s::{Paths, is_read_only};
 use muster_sys::edge::clock;
 use muster_sys::edge::fs::state::StateFile;
+use muster_sys::edge::task::try_blocking;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -115,7 +116,7 @@ impl FileCheck {
 
 async fn find(paths: &Paths, scope: Scope) -> DamageSeen {
     let paths = paths.clone();
-    tokio::task::spawn_blocking(move || damage::find(&paths, scope)).await.unwrap_or_else(|_| DamageSeen {
+    try_blocking(move || damage::find(&paths, scope)).await.unwrap_or_else(|_| DamageSeen {
         unread: Some(Unread::new("k3s's files", "the check has failed")),
         is_log_unverified: true,
         ..DamageSeen::default()
@@ -306,7 +307,7 @@ impl K3s {
             let unit = init.state(role.service()).await.into_result()?;
             anyhow::ensure!(unit.is_none_or(|unit| unit.is_down()), "k3s was started during the repair");
 
-            tokio::task::spawn_blocking(move || damage::move_aside(&paths, &files)).await?
+            try_blocking(move || damage::move_aside(&paths, &files)).await?
         });
     }
 }

@@ -14,6 +14,7 @@ use muster_k3s::backup::dir::verify_backup;
 use muster_k3s::backup::{BackupMaker, Finder, Reason, drill, exchange, pack};
 use muster_k3s::service::logtext;
 use muster_sys::edge::systemd::Init;
+use muster_sys::edge::task::try_blocking;
 use muster_sys::edge::{clock, fs};
 
 pub(super) struct Worker {
@@ -122,7 +123,7 @@ impl Worker {
             drop(scratch);
             Ok(())
         };
-        tokio::task::spawn_blocking(verify_and_save).await?
+        try_blocking(verify_and_save).await?
     }
 
     async fn test(&self, id: &str, from: &[IpAddr]) -> Finished {

@@ -1,7 +1,10 @@
 //! Thin wrappers around tokio's tasks and runtime. They box the futures, so that tokio's task code is compiled
 //! once rather than for each future's type.
 
+use std::any::Any;
 use std::pin::{Pin, pin};
+
+use tokio::task::JoinError;
 
 pub use super::os::spawn;
 
@@ -41,9 +44,18 @@ impl Runtime {
     }
 }
 
+/// Runs file work off the event loop. A panic in it becomes an error.
+pub async fn try_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    let work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(work()));
+    let result = tokio::task::spawn_blocking(work).await?;
+    Ok(*result.downcast().expect("the work returns this type"))
+}
+
 /// Runs file work off the event loop.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
+    match try_blocking(work).await {
         Ok(value) => value,
         // The task is never cancelled, so an error is a panic, which is passed on to the caller.
         Err(error) => std::panic::resume_unwind(error.into_panic()),

@@ -5,6 +5,7 @@ use std::path::Path;
 use anyhow::{Context, anyhow, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use muster_config::files::yaml;
 use muster_core::types::Secret;
 use muster_sys::edge::fs::{self, text};
 use muster_sys::edge::http::ClientCertificate;
@@ -37,8 +38,8 @@ impl Kubeconfig {
 
     fn parse(text: &str, directory: &Path, context: Option<&str>) -> anyhow::Result<Self> {
         ensure!(!text.trim().is_empty(), "it is empty");
-        // Drop the parser's error, because it would quote the private key.
-        let file: Value = serde_saphyr::from_str(text).ok().context("it is not valid YAML")?;
+        let documents = yaml::read_documents(text).context("it is not valid YAML")?;
+        let file = documents.into_iter().next().unwrap_or_default();
 
         let name = context.map_or_else(|| file["current-context"].clone(), Value::from);
         let has_several_contexts = file["contexts"].as_array().is_some_and(|contexts| contexts.len() > 1);
@@ -150,7 +151,8 @@ users:
     fn an_error_names_its_cause_and_no_secret() {
         for (text, cause) in [
             (String::new(), "it is empty"),
-            ("canary".to_owned(), "selects no context"),
+            ("canary".to_owned(), "line 1: each setting needs the form key: value"),
+            ("a: canary".to_owned(), "selects no context"),
             (MERGED.replace("canary}}", "canary"), "not valid YAML"),
             (MERGED.replace("context: b", "context: c"), "no context \"c\""),
             (MERGED.replace("context: b", "context: a"), "client certificate"),

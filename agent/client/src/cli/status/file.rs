@@ -10,7 +10,7 @@ use crate::cli::advice;
 
 pub fn read_at(path: &Path) -> anyhow::Result<Status> {
     let text = fs::read_text(path)?.with_context(advice::not_running)?;
-    serde_json::from_str(&text).with_context(|| match StatusSummary::read(&text) {
+    serde_json::from_slice(text.as_bytes()).with_context(|| match StatusSummary::read(&text) {
         Some(summary) if summary.short => format!(
             "{}: {}. The status is incomplete, because there is no space in {}: free some",
             summary.name,

@@ -9,7 +9,7 @@ mod terminated;
 
 use std::collections::BTreeMap;
 
-use crate::types::Instant;
+use crate::types::{CollectMap, Instant};
 
 pub use ages::Since;
 pub use departures::Departures;
@@ -22,7 +22,7 @@ fn track_each<K: Ord>(began: &mut BTreeMap<K, Instant>, now: Instant, keys: impl
         let since = began.get(&key).copied().unwrap_or(now);
         (key, since)
     });
-    *began = aged.collect();
+    *began = aged.collect_map();
 }
 
 /// Records since when a fact has held.
