@@ -140,13 +140,15 @@ fn find_unfinished_server<'a>(seen: View<'a, MusterUpgrade>, release: &MusterRel
 /// The release that this machine should install. A server accepts it from an etcd voter. An agent cannot identify
 /// voters, so it accepts a release that all servers have finished.
 fn find_offered_release(seen: View<'_, MusterUpgrade>, role: Role) -> Option<&MusterRelease> {
-    let offers =
-        seen.other_servers().filter_map(|claim| Some((claim, &claim.restart.muster.as_ref()?.release)));
-    let trusted = offers.filter(|&(claim, release)| match role {
-        Role::Server => seen.core.is_voter(&claim.owner) == Some(true),
-        _ => find_unfinished_server(seen, release).is_none(),
+    let offers = seen.other_servers().filter_map(|claim| Some((claim, claim.restart.muster.as_deref()?)));
+    let trusted = offers.filter(|&(claim, offer)| match role {
+        // A server that is still fetching has no binary to give, and a failed fetch costs a pause.
+        Role::Server => {
+            seen.core.is_voter(&claim.owner) == Some(true) && offer.stage != MusterStage::Fetching
+        }
+        _ => find_unfinished_server(seen, &offer.release).is_none(),
     });
-    trusted.map(|(_, release)| release).max()
+    trusted.map(|(_, offer)| &offer.release).max()
 }
 
 /// Fetches the newest release, and reports one that is not installed here.
@@ -233,7 +235,7 @@ fn explain_wait_for_silent_server(seen: View<'_, MusterUpgrade>) -> Option<Why> 
     Some(Why::new(
         Rule::MusterUpgrade,
         detail,
-        format!("waits until {name} has it, or has been silent for 10 minutes"),
+        format!("waits until {name} has it, or has been unreachable for 10 minutes"),
     ))
 }
 

@@ -46,6 +46,7 @@ fn an_invented_server_installs_no_program() {
         fetches,
         &[
             ("the cluster does not know that machine", |seen| node3(seen).identity = None),
+            ("that server has no binary yet", |seen| reaches(seen, 3, MusterStage::Fetching)),
             ("it was tried here", |seen| {
                 facts_of::<MusterUpgrade>(seen).progress = Some(muster(seen, MusterStage::Failed))
             }),
