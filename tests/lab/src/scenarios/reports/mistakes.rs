@@ -10,7 +10,6 @@ use crate::host::Host;
 use crate::lab::{self, Lab};
 use crate::scenarios::Scenario;
 use crate::scenarios::context::Context;
-use crate::scenarios::install::first_boot::replaced;
 use crate::scenarios::install::unattended::Workstation;
 use crate::shelf::Shelf;
 
@@ -21,7 +20,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
 )];
 
 const UNIT: &str = "/etc/systemd/system/muster.service";
-/// The unit of 0.4.0 lacks this line.
+/// A released unit, which Muster renews. It lacks [`CONSOLE_PERMISSION`].
+const OLD_UNIT: &str = include_str!("../../../../../agent/testdata/released/659c1a1/muster.service");
 const CONSOLE_PERMISSION: &str = "DeviceAllow=/dev/console w\n";
 
 fn mistakes(ctx: &mut Context) -> Result<()> {
@@ -32,8 +32,7 @@ fn mistakes(ctx: &mut Context) -> Result<()> {
 
     waiting.write(DROP_IN, "api.floating-address = \"10.78.0.100\"\n")?;
     without_k3s.write(DROP_IN, format!("k3s.sources = [\"http://{}:81\"]\n", desk.address()))?;
-    let unit = String::from_utf8(cut_off.read(UNIT).context("there is no unit")?)?;
-    cut_off.write(UNIT, replaced(&unit, CONSOLE_PERMISSION, "")?)?;
+    cut_off.write(UNIT, OLD_UNIT)?;
     lab.set_faults(&faults::partition(&[vec![waiting.index, without_k3s.index], vec![cut_off.index]]))?;
 
     lab.start(machines)?;
