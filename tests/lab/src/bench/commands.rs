@@ -85,6 +85,10 @@ pub fn measure(ctx: &mut Context, options: &Options) -> Result<()> {
     let server = &lab.hosts[0];
     allow_ssh_to_itself(server)?;
     server.shell("muster backup now")?;
+    // `doctor` waits for two ICMP answers of each peer. After three runs in a row, Linux would give one a second.
+    for host in &lab.hosts {
+        host.shell("echo 0 >/proc/sys/net/ipv4/icmp_ratelimit")?;
+    }
     ctx.fact("ssh_true_milliseconds", run_timed(server, "ssh root@localhost true")?.milliseconds);
 
     let time_all = || COMMANDS.iter().map(|command| time(server, command)).collect::<Result<Vec<_>>>();
