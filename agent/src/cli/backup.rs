@@ -1,9 +1,9 @@
-//! `muster backup`: makes, lists, shows, tests and unpacks backups. A drill restores a backup in a local sandbox,
-//! and a rehearsal tries a change of settings or release on that restored copy.
+//! `muster backup`: makes, lists, shows, tests and unpacks backups. A drill restores a backup in a local sandbox.
 
 mod check;
 mod copies;
 pub(super) mod local;
+pub(super) mod rehearsal;
 mod save;
 pub(super) mod volumes;
 
@@ -15,17 +15,14 @@ use anyhow::{Context, anyhow, bail};
 use muster_client::cli::context::Invocation;
 use muster_client::cli::{DONE, FAILED, print_json, read_ledger_in, runtime};
 use muster_core::backup::StoreContents;
-use muster_core::config::{K3sSettings, Settings};
+use muster_core::config::Settings;
 use muster_core::decide::cluster_of;
 use muster_core::types::{Known, Rule, Why, brief, columns, counted, format_duration, try_yes};
 use muster_k3s::backup::drill::DrillResult;
-use muster_k3s::backup::rehearsal::Rehearsal;
 use muster_k3s::backup::store::Store;
 use muster_k3s::backup::verify::verify_database;
 use muster_k3s::backup::{BackupDir, BackupHeader, BackupMaker, Finder, Manifest, Reason, drill};
 use muster_k3s::config::spec::Passwords;
-use muster_k3s::release::Arch;
-use muster_k3s::release::fetch::{self, RunBinary, WantedBinary};
 use muster_sys::edge::http::Http;
 use muster_sys::edge::{clock, systemd};
 use muster_sys::ledger;
@@ -33,7 +30,6 @@ use serde::Serialize;
 
 use self::copies::Copies;
 use self::local::{LocalBackup, locate_backup};
-use crate::engine::k3s::fetch::stage_rehearsed;
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub(super) enum BackupCommand {
@@ -426,85 +422,6 @@ pub(super) fn restore_in_sandbox(
     announce(&id);
     let result = runtime()?.block_on(drill::run(settings, &finder, &id, &peers, init.as_ref()));
     result.map_err(|cause| anyhow!("backup {id} cannot be tested on this machine: {cause:#}"))
-}
-
-/// Makes a backup, and tries a change on it in a sandbox. It fails only if the change breaks k3s there. If the
-/// rehearsal cannot run, it only prints a note.
-pub(super) fn rehearse(ctx: &Invocation, settings: &Settings, rehearsal: &Rehearsal) -> anyhow::Result<()> {
-    if !rehearsal.skipped.is_empty() {
-        paragraph!(
-            "The sandbox runs no kubelet, and has neither this machine's files nor its network, so it cannot try \
-             these: {}. They are tested on the first server.",
-            rehearsal.skipped.join(", ")
-        );
-    }
-    if !rehearsal.can_work_in_sandbox() && !rehearsal.has_local_arguments() {
-        println!("There is no rehearsal, because nothing changes that the sandbox can try.");
-        return Ok(());
-    }
-    let try_rehearsal = || {
-        if let Some(cause) = refusal_if_external(settings) {
-            bail!(cause);
-        }
-        let init = systemd::detect().into_result()?.context("the sandbox needs systemd")?;
-        let id = make_manual_backup(ctx, settings)?.id;
-        let finder = make_finder(settings)?;
-        println!("Muster rehearses it in a sandbox, on backup {id}.");
-        // The present settings are the baseline: a failure that they share is not the fault of the change.
-        let baseline = ctx.load().map(|loaded| Rehearsal::of(&loaded.settings, &loaded.revision))?;
-        runtime()?.block_on(drill::rehearse(settings, &finder, &id, init.as_ref(), [rehearsal, &baseline]))
-    };
-    // `Ok(Some)` holds a failure that the change has caused. `Err` means that the rehearsal could not run.
-    match try_rehearsal() {
-        Ok(None) if !rehearsal.can_work_in_sandbox() => {
-            println!("k3s knows the names of the control plane's arguments.")
-        }
-        Ok(None) => println!("The rehearsal has passed."),
-        Ok(Some(cause)) => {
-            bail!("the rehearsal has failed: {cause}. If only the sandbox is at fault, add --no-rehearsal")
-        }
-        Err(cause) => paragraph!("Continuing without a rehearsal: {cause:#}."),
-    }
-    Ok(())
-}
-
-/// Downloads a k3s release into a scratch directory and rehearses it. After a pass, the binary is kept for the
-/// upgrade.
-pub(super) fn rehearse_release(
-    ctx: &Invocation,
-    settings: &Settings,
-    k3s: &K3sSettings,
-) -> anyhow::Result<()> {
-    let download = || {
-        let scratch = BackupDir::new(&settings.state_dir).scratch_dir()?;
-        let (target, lock) = (scratch.path().join("k3s"), scratch.path().join("lock"));
-        let arch = Arch::here().context("k3s has no release for this machine's CPU architecture")?;
-        let wanted = WantedBinary {
-            settings: k3s,
-            accepts_any_local_release: false,
-            target: &target,
-            lock: &lock,
-            arch,
-        };
-        let progress = tokio::sync::watch::Sender::new(Default::default());
-        println!("Muster downloads k3s {} for a rehearsal.", k3s.version);
-        let verified = runtime()?.block_on(fetch::install(&wanted, &RunBinary, &progress))?;
-        anyhow::Ok((scratch, verified))
-    };
-    match download() {
-        Ok((scratch, verified)) => {
-            let binary = scratch.path().join("k3s");
-            let rehearsal = Rehearsal::of_release(settings, &ctx.load()?.revision, binary.clone());
-            rehearse(ctx, settings, &rehearsal).map_err(|cause| anyhow!("{cause}. Nothing was changed"))?;
-
-            let paths = muster_k3s::Paths::of(settings);
-            if let Err(cause) = runtime()?.block_on(stage_rehearsed(k3s, &paths, &binary, &verified)) {
-                paragraph!("The download was not kept, so a server repeats it: {cause:#}.");
-            }
-        }
-        Err(cause) => paragraph!("Continuing without a rehearsal: {cause:#}."),
-    }
-    Ok(())
 }
 
 fn verify(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8> {

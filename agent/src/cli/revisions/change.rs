@@ -27,6 +27,7 @@ use super::progress::{collect_votes, roll_out};
 use super::state::{find_highest_number, read_overview, read_stored};
 use super::store_check::warn_of_unusable_store;
 use crate::cli::backup;
+use crate::cli::backup::rehearsal::{Purpose, rehearse};
 use crate::cli::rollout::require_admission;
 use crate::revisions::check::Checker;
 use crate::revisions::preview::Effects;
@@ -241,7 +242,7 @@ fn back_up_and_rehearse(
     if effects.restarts_servers && !args.no_rehearsal {
         let rehearsal =
             Rehearsal::of_change(&before.settings, &before.revision, &after.settings, &after.revision);
-        backup::rehearse(ctx, &after.settings, &rehearsal)?;
+        rehearse(ctx, &after.settings, &rehearsal, Purpose::BeforeChange)?;
     }
     Ok(())
 }

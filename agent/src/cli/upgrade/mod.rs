@@ -22,10 +22,13 @@ use muster_core::k3s::step::Release;
 use muster_core::order::Stage;
 use muster_core::order::rollout::{awaited_machines, describe_k3s_step, list_at_stage, read_k3s_upgrade};
 use muster_core::status::{Status, StatusPeer};
-use muster_core::types::{MusterProgress, MusterStage, Rule, Sha256, Upgrade, Why, brief, columns};
+use muster_core::types::{
+    CollectMap, MusterProgress, MusterStage, Rule, Sha256, Upgrade, Why, brief, columns,
+};
 use muster_k3s::release::{Arch, list_self_verified_mirrors};
 use serde::Serialize;
 
+use super::backup::rehearsal::{Purpose, rehearse_release};
 use super::rollout::{ServingServer, require_admission};
 use crate::engine::requests;
 
@@ -36,25 +39,9 @@ pub(super) enum UpgradeCommand {
     /// Every server downloads the release first. If a server does not become ready with it, that server rolls
     /// back and the upgrade stops.
     #[command(
-        after_help = "Example:\n  muster upgrade k3s v1.37.2\n\nExit codes: 0 finished, or started if the command does not wait; 1 refused or halted."
+        after_help = "Examples:\n  muster upgrade k3s v1.37.2 --dry-run\n  muster upgrade k3s v1.37.2\n\nExit codes: 0 finished, or started if the command does not wait; 1 refused or halted."
     )]
-    K3s {
-        /// The release, such as v1.37.2 or v1.37.2+k3s1.
-        #[arg(value_name = "RELEASE", value_parser = k3s_version)]
-        release: String,
-        /// With one or two servers: accept that the API is down for a few seconds.
-        #[arg(long)]
-        yes: bool,
-        /// The SHA-256 of the release's binary, instead of a checksum file. For another CPU architecture,
-        /// write arm64=SUM.
-        #[arg(long, value_name = "SUM", value_parser = parse_arch_and_sum)]
-        sha256: Vec<(String, String)>,
-        /// Do not try the release in a sandbox first.
-        #[arg(long)]
-        no_rehearsal: bool,
-        #[command(flatten)]
-        wait: Wait,
-    },
+    K3s(K3sArgs),
     /// Upgrade Muster on every machine: the servers one at a time, then the agents. Run it on a server, as root.
     ///
     /// The machines download the binary from the servers. Each keeps its old binary until the new one is
@@ -78,6 +65,28 @@ pub(super) enum UpgradeCommand {
     Cancel,
 }
 
+#[derive(Debug, Clone, clap::Args)]
+pub(super) struct K3sArgs {
+    /// The release, such as v1.37.2 or v1.37.2+k3s1.
+    #[arg(value_name = "RELEASE", value_parser = k3s_version)]
+    release: String,
+    /// With one or two servers: accept that the API is down for a few seconds.
+    #[arg(long)]
+    yes: bool,
+    /// The SHA-256 of the release's binary, instead of a checksum file. For another CPU architecture,
+    /// write arm64=SUM.
+    #[arg(long, value_name = "SUM", value_parser = parse_arch_and_sum)]
+    sha256: Vec<(String, String)>,
+    /// Do not try the release in a sandbox first.
+    #[arg(long)]
+    no_rehearsal: bool,
+    /// Check the upgrade and try the release in a sandbox, but do not start the upgrade.
+    #[arg(long, conflicts_with = "no_rehearsal")]
+    dry_run: bool,
+    #[command(flatten)]
+    wait: Wait,
+}
+
 /// Reads `SUM` or `ARCH=SUM`.
 fn parse_arch_and_sum(text: &str) -> anyhow::Result<(String, String)> {
     let here = Arch::here().map(|arch| arch.to_string()).unwrap_or_default();
@@ -91,9 +100,7 @@ fn parse_arch_and_sum(text: &str) -> anyhow::Result<(String, String)> {
 
 pub(super) fn upgrade(ctx: &Invocation, command: Option<UpgradeCommand>) -> anyhow::Result<u8> {
     match command {
-        Some(UpgradeCommand::K3s { release, yes, sha256, no_rehearsal, wait }) => {
-            k3s(ctx, &release, yes, !no_rehearsal, sha256.into_iter().collect(), wait)
-        }
+        Some(UpgradeCommand::K3s(args)) => k3s(ctx, &args),
         Some(UpgradeCommand::Muster { files, wait }) => self_upgrade::begin(ctx, &files, wait),
         Some(UpgradeCommand::Cancel) => cancel::cancel(ctx),
         None => show(ctx),
@@ -257,15 +264,9 @@ fn show(ctx: &Invocation) -> anyhow::Result<u8> {
 }
 
 /// `muster upgrade k3s`: checks the release, rehearses it in a sandbox, takes a backup, and submits the request.
-/// `sums` has the binary's SHA-256 for each CPU architecture.
-fn k3s(
-    ctx: &Invocation,
-    release: &str,
-    yes: bool,
-    rehearses: bool,
-    sums: BTreeMap<String, String>,
-    wait: Wait,
-) -> anyhow::Result<u8> {
+fn k3s(ctx: &Invocation, args: &K3sArgs) -> anyhow::Result<u8> {
+    let release = args.release.as_str();
+    let sums = args.sha256.iter().cloned().collect_map();
     reserve_stdout(ctx);
     let here = ServingServer::here(ctx, "muster upgrade k3s")?;
     let ServingServer { settings, record, status, .. } = &here;
@@ -280,23 +281,28 @@ fn k3s(
 
     let sum_flags: Vec<String> = sums.iter().map(|(arch, sum)| format!(" --sha256 {arch}={sum}")).collect();
     let command_to_repeat = format!("muster upgrade k3s {release}{}", sum_flags.concat());
-    if !here.may_restart(yes, &command_to_repeat) {
+    if !args.dry_run && !here.may_restart(args.yes, &command_to_repeat) {
         return Ok(FAILED);
     }
 
-    if rehearses && !already_runs_on_a_server {
+    if !args.no_rehearsal && !already_runs_on_a_server {
         let given_sum = Arch::here().and_then(|arch| sums.get(&arch.to_string()));
         let is_configured_release = settings.k3s.version == release;
         let configured_sum = if is_configured_release { settings.k3s.sha256.as_ref() } else { None };
         let sha256 = configured_sum.or(given_sum).cloned();
-        super::backup::rehearse_release(ctx, settings, &K3sSettings { sha256, ..unpinned })?;
+        let purpose = if args.dry_run { Purpose::DryRun } else { Purpose::BeforeChange };
+        rehearse_release(ctx, settings, &K3sSettings { sha256, ..unpinned }, purpose)?;
+    }
+    if args.dry_run {
+        paragraph!("Muster would accept this upgrade. Nothing was changed. To begin: {command_to_repeat}");
+        return Ok(DONE);
     }
     here.back_up()?;
 
     let number = record.wanted_upgrade().map_or(0, |wanted| wanted.number) + 1;
     let outage = here.restart_stops_api();
     let upgrade = Upgrade { outage, sums, ..Upgrade::new(number, release, here.cluster.clone()) };
-    order_k3s_upgrade(ctx, &settings.state_dir, release, &upgrade, wait)
+    order_k3s_upgrade(ctx, &settings.state_dir, release, &upgrade, args.wait)
 }
 
 /// `configured` has the present settings, and `unpinned` those for the new release.

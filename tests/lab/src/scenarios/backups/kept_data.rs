@@ -26,7 +26,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 /// Uninstalls Muster, and puts only the binary back.
-fn uninstall(host: &Host, flags: &str) -> Result<String> {
+pub(crate) fn uninstall(host: &Host, flags: &str) -> Result<String> {
     run(
         host,
         &format!(

@@ -37,11 +37,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .with_released(RELEASED),
 ];
 
-pub(super) fn label(host: &Host, word: &str) -> Result<()> {
+pub(crate) fn label(host: &Host, word: &str) -> Result<()> {
     host.shell(&format!("kubectl label namespace default told={word} --overwrite")).map(drop)
 }
 
-pub(super) fn await_label(ctx: &Context, host: &Host, word: &str) -> Result<()> {
+pub(crate) fn await_label(ctx: &Context, host: &Host, word: &str) -> Result<()> {
     wait_for(ctx, host, &format!("kubectl get namespace default -o json | grep '\"{word}\"'"), 120)
 }
 

@@ -1,8 +1,8 @@
 //! Backups, their stores, and restores.
 
 mod hardened_restore;
-mod kept_data;
-mod latest_backup;
+pub(super) mod kept_data;
+pub(super) mod latest_backup;
 mod second_cluster;
 pub(super) mod snapshots;
 mod stores;

@@ -3,10 +3,17 @@
 pub(super) mod ageing;
 mod maintenance;
 pub(super) mod mixed;
+mod rollback;
 pub(super) mod upgrade;
 mod uplink;
 
 use super::Scenario;
 
-pub(super) const FILES: &[&[Scenario]] =
-    &[upgrade::SCENARIOS, uplink::SCENARIOS, mixed::SCENARIOS, ageing::SCENARIOS, maintenance::SCENARIOS];
+pub(super) const FILES: &[&[Scenario]] = &[
+    upgrade::SCENARIOS,
+    rollback::SCENARIOS,
+    uplink::SCENARIOS,
+    mixed::SCENARIOS,
+    ageing::SCENARIOS,
+    maintenance::SCENARIOS,
+];

@@ -112,7 +112,7 @@ fn up(ctx: &mut Context) -> Result<Lab> {
 }
 
 /// Which release runs on each Node.
-fn releases(lab: &Lab) -> Result<Vec<String>> {
+pub(super) fn releases(lab: &Lab) -> Result<Vec<String>> {
     let nodes: Value = serde_json::from_str(&kubectl(&lab.hosts, "kubectl get nodes -o json")?)?;
     let runs = |node: &Value| node["status"]["nodeInfo"]["kubeletVersion"].as_str().map(ToOwned::to_owned);
     Ok(nodes["items"].as_array().into_iter().flatten().filter_map(runs).collect())
