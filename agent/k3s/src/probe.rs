@@ -239,7 +239,7 @@ impl Probe {
     /// Asks only for the CA. The other facts follow from the state of the etcd member.
     async fn probe_non_voter(&self, non_voter: NonVoter, at: SocketAddr, ping: Known<()>) -> EndpointFacts {
         let (cause, learner) = match non_voter {
-            NonVoter::Learner(learner) => ("this server's etcd member does not vote yet", Some(learner)),
+            NonVoter::Learner(learner) => ("this server is not a voting etcd member yet", Some(learner)),
             NonVoter::Removed => ("this server's etcd member was removed", None),
         };
         EndpointFacts {

@@ -173,7 +173,7 @@ impl SettingsCheck {
     /// Asks a server whether it accepts `k3s.token-file`. Only a server with the cluster's CA gets the password.
     async fn is_password_accepted(&self) -> anyhow::Result<bool> {
         let Some(password) = &self.settings.k3s.token else { return Ok(true) };
-        let server = (*self.password_server.borrow()).context("none serves")?;
+        let server = (*self.password_server.borrow()).context("none is ready")?;
         let base = server_url(server);
         let api = SupervisorApi::new(&self.http);
 

@@ -225,8 +225,9 @@ fn warn_of_missed_recovery(case: &Case<'_>) -> Option<Why> {
     let was_recovered =
         |claim: &&Claim| claim.votes() && claim.recovery.as_ref().is_some_and(|recovery| !recovery.keeps);
     let name = &seen.live_members().find(was_recovered)?.name;
-    let detail =
-        format!("this server does not vote, and {name} reports that the cluster was recovered or restored");
+    let detail = format!(
+        "this server is not a voting etcd member, and {name} reports that the cluster was recovered or restored"
+    );
     let next = "only if this server was off or had no Muster then, its data is out of date: stop k3s, move the directory \
                 server in its data directory aside, and run muster why";
     Some(Why::new(Rule::AdoptionBlocked, detail, next))

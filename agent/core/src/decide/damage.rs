@@ -255,13 +255,13 @@ pub(super) fn find_need_for_data(case: &Case<'_>) -> Known<Why> {
         claim.serves() && claim.phase == Phase::Serving && seen.knows_current_recovery(claim)
     };
     if let Some(other) = others().find(|claim| !is_healthy(claim)) {
-        return needed(format!("one server at a time: waits until {} serves", other.name));
+        return needed(format!("one server at a time: waits until {} is ready", other.name));
     }
     if members.iter().any(|member| member.learner) {
         return needed("one server at a time: waits until the new server is a voting etcd member".to_owned());
     }
     if others().count() < majority(voters(members).count()) {
-        return needed("too few other servers serve, so Muster moves no data. Start them".to_owned());
+        return needed("too few other servers are ready, so Muster moves no data. Start them".to_owned());
     }
     Known::Absent
 }
@@ -276,7 +276,7 @@ fn advise_without_quorum(seen: &Observed) -> String {
     let voters = seen.voters();
     let intact_peers: Vec<&String> = voters.keys().filter(is_intact_peer).collect();
     if intact_peers.len() >= majority(voters.len()) {
-        return "waits until the other servers serve. If they are off, start them".to_owned();
+        return "waits until the other servers are ready. If they are off, start them".to_owned();
     }
 
     let advice = match (intact_peers.first(), newest_backup(seen)) {

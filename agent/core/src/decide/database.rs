@@ -61,7 +61,7 @@ pub fn find_start_blocker(seen: &Observed) -> Option<Blocker> {
     let database = match &seen.database {
         Known::Absent => return None,
         Known::Unknown(unread) => {
-            let next = "start it, or correct k3s.datastore or its password file. k3s then serves by itself";
+            let next = "start it, or correct k3s.datastore or its password file. k3s then recovers by itself";
             return Some(Blocker::Silent(Why::new(Rule::DatastoreSilent, unread.to_string(), next)));
         }
         Known::Yes(database) => database,
@@ -124,7 +124,7 @@ fn explain_wrong_database(found: Option<&str>) -> Why {
 fn explain_other_founder(seen: &Observed, id: &str, name: &str) -> Why {
     if seen.live().any(|claim| claim.owner.as_str() == id) {
         let detail = format!("{name} is creating the cluster in this database");
-        let next = "continues when that cluster serves, or when that machine gives up";
+        let next = "continues when that cluster is ready, or when that machine gives up";
         return Why::new(Rule::DatastoreFounder, detail, next);
     }
     let detail = format!("{name} began to create a cluster in this database, and does not answer");
@@ -333,7 +333,7 @@ pub(super) fn plan_start_from_database(
     }
     let server_to_join = None;
     let steps = [configure(certificate, Role::Server, server_to_join), Act::Start { role: Role::Server }];
-    let detail = "no server serves now, and the whole cluster is in the database";
+    let detail = "no server is ready, and the whole cluster is in the database";
     let mut plan =
         acts(Phase::Joining, Why::new(Rule::K3sStarting, detail, "k3s starts from it"), steps, FAST_TICK);
     plan.why.splice(0..0, seen.k3s.reasons());
@@ -362,8 +362,8 @@ pub(super) fn explain_no_serving_server(seen: &Observed) -> Option<Why> {
     if seen.datastore() == Datastore::Etcd {
         return None;
     }
-    let detail = "no server serves now; the cluster is in the database";
-    let next = "continues when a server serves: start one, or a new machine";
+    let detail = "no server is ready; the cluster is in the database";
+    let next = "continues when a server is ready: start one, or a new machine";
     Some(find_blocker(seen).unwrap_or_else(|| Why::new(Rule::NoServerLive, detail, next)))
 }
 

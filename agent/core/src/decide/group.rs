@@ -28,7 +28,7 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 /// What a machine lacks before it has arrived.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ArrivalBlocker {
-    #[error("it does not serve yet")]
+    #[error("it is not ready yet")]
     Membership,
     #[error("it has not run a pod yet")]
     Pods,

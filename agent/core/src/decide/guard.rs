@@ -276,7 +276,7 @@ fn check_feature_guard(guard: &Guard, record: &Record, facts: &GuardFacts) -> Re
         Guard::OnlyVoter => {
             let quorum = require_known(&facts.quorum, "the members of etcd")?;
             let is_last = is_only_voter(&quorum.members, &facts.name);
-            if is_last { Ok(()) } else { Err(Refusal::no("another server votes now")) }
+            if is_last { Ok(()) } else { Err(Refusal::no("another server is a voting etcd member now")) }
         }
         Guard::Healer if facts.is_healer => Ok(()),
         Guard::Healer => Err(Refusal::no("another server holds the Lease, or nobody does")),
@@ -327,7 +327,7 @@ fn may_go_down(facts: &GuardFacts) -> Result<(), Refusal> {
     let quorum = require_known(&facts.quorum, "the members of etcd")?;
     let others = || quorum.members.iter().filter(|member| member.node != facts.name);
     if let Some(away) = others().find(|member| member.learner || !quorum.alive.contains(&member.node)) {
-        return Err(Refusal::no(format!("{} does not vote now", away.node)));
+        return Err(Refusal::no(format!("{} is not a healthy etcd member now", away.node)));
     }
     require_majority(quorum, others().count(), quorum.members.len())
 }

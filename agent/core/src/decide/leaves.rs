@@ -181,7 +181,7 @@ fn finishes_if_address_changed(case: &Case<'_>) -> Option<RuleResult> {
 /// A server leaves through its own API, so k3s must start first. With only a note, the usual rules start k3s, and
 /// other servers may leave meanwhile.
 fn starts_k3s_first(case: &Case<'_>) -> Option<RuleResult> {
-    let next = "k3s is started here first; its member is removed when it serves";
+    let next = "k3s is started here first; its etcd member is removed when it is ready";
     if listed_elsewhere(case).is_some() { waits_to_leave(case, next.to_owned()) } else { None }
 }
 
@@ -196,7 +196,7 @@ fn waits_for_member_list(case: &Case<'_>) -> Option<RuleResult> {
         return None;
     }
     let next = if is_own_list_enough(case) {
-        "continues when k3s serves here. Or power the machine off: it is then replaced"
+        "continues when k3s is ready here. Or power the machine off: it is then replaced"
     } else if case.seen.find_join_server(case.certificate).is_none() {
         "continues when a running server can confirm whether this member was removed"
     } else {

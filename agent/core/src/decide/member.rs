@@ -87,7 +87,7 @@ fn handle_lost_server_data(case: &Case<'_>) -> Option<RuleResult> {
     // because the data may be on a disk that mounts late.
     let is_in_database = seen.database.yes().is_some_and(database::is_saved);
     if !is_in_database && seen.find_join_server(certificate).is_none() {
-        let detail = "this server's k3s data is not on its disk, and no other server serves";
+        let detail = "this server's k3s data is not on its disk, and no other server is ready";
         let next = "waits for the data or for a server; if its disk is mounted by hand, mount it";
         let why = Why::new(Rule::DataMissing, detail, next);
         return RuleResult::plan(waits(Phase::Degraded, why, WAITING_TICK));
@@ -113,7 +113,8 @@ fn plan_while_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     if !seen.record.served {
         let ran = seen.heal.restart.release.running.clone();
         let next = Record { served: true, ran, ..Record::clone(&seen.record) };
-        let why = Why::new(Rule::Joined, "this machine is in the cluster and Ready", "it serves");
+        let why =
+            Why::new(Rule::Joined, "this machine is in the cluster and Ready", "there is nothing to do");
         return commits(Phase::Joining, why, next);
     }
     if let Some(why) = find_split(case).or_else(|| by_hand::data_replaced(seen)) {
@@ -166,7 +167,7 @@ fn explain_unexpected_role(case: &Case<'_>, plan: &mut Plan) {
     if settings.role == WantedRole::Server && role == Role::Agent {
         let detail =
             format!("role = \"server\", and the cluster has all of its {} servers", settings.servers);
-        plan.why.push(Why::new(Rule::ServersFull, detail, "this node serves as an agent"));
+        plan.why.push(Why::new(Rule::ServersFull, detail, "this node runs as an agent"));
     }
 }
 

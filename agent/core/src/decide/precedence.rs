@@ -157,9 +157,8 @@ fn warn_that_original_serves(seen: &Observed) -> Option<Why> {
         _ => "This cluster keeps the floating address",
     };
     let name = &original.name;
-    let detail = format!(
-        "this cluster was restored from a backup, and the original serves again on {name}. {outcome}"
-    );
+    let detail =
+        format!("this cluster was restored from a backup, and the original runs again on {name}. {outcome}");
     let next = "both keep their data. Keep one of the two: docs/backups.md#if-the-original-returns";
     Some(Why::new(Rule::TwoClusters, detail, next))
 }
@@ -173,7 +172,7 @@ fn warn_that_prevailing_cluster_is_down(seen: &Observed, settings: &Settings) ->
         return None;
     }
     let detail = "a restore or a recovery has left two clusters. The other one has the right to the floating \
-                  address, and does not serve at the moment";
+                  address, and is not ready at the moment";
     let next = format!(
         "this cluster takes the address once the other's servers have been unreachable for {} s. To keep one of the \
          two: docs/recovery.md#two-clusters",

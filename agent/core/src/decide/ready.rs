@@ -63,7 +63,7 @@ pub(super) fn explain_k3s_start(seen: &Observed, role: Role) -> Why {
     // This server has served before, but has not voted for longer than a start takes. If no other does, quorum is lost.
     let has_stopped_voting = seen.record.served && seen.is_voteless();
     if has_stopped_voting && !seen.other_servers().any(Claim::votes) {
-        let advice = "no server is known to vote. If it lasts: docs/recovery.md#enough-servers-and-no-quorum";
+        let advice = "no server is known to be a healthy etcd member. If it lasts: docs/recovery.md#enough-servers-and-no-quorum";
         return Why::new(Rule::K3sStarting, detail, advice);
     }
     Why::new(Rule::K3sStarting, detail, next_step)
@@ -75,9 +75,9 @@ fn describe_missing_sign(seen: &Observed, role: Role) -> &'static str {
     if has_etcd && k3s.voter.is_unknown() {
         "its etcd does not answer yet"
     } else if has_etcd && !k3s.votes() && seen.record.served {
-        "its etcd member does not vote at the moment"
+        "its etcd member is not healthy at the moment"
     } else if has_etcd && !k3s.votes() {
-        "its etcd member does not vote yet"
+        "it is not a voting etcd member yet"
     } else if role == Role::Server && k3s.api != Known::Yes(true) {
         "its API is not ready yet"
     } else {

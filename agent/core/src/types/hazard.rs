@@ -50,7 +50,7 @@ described! {
         Needed "the cluster needs this machine, for its quorum or its data",
         WouldFound "this machine would create a second cluster",
         MayRun "the machine to remove does not answer, and may still run",
-        NotServing "this machine does not serve",
+        NotServing "this machine is not ready",
         SettingsUntried "k3s has changed settings here that have not passed their trial",
         K3sOnTrial "k3s has just restarted here, or is on trial",
         Busy "another planned operation holds the lock",

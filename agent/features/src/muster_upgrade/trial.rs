@@ -69,7 +69,9 @@ impl MusterTrial {
         }
         let limit = DEADLINE.as_secs();
         let rule = status.rule.unwrap_or("nothing");
-        Some(Err(format!("it did not serve with its peers within {limit} s, and reported {rule}")))
+        Some(Err(format!(
+            "it was not ready and connected to its peers within {limit} s, and reported {rule}"
+        )))
     }
 }
 

@@ -59,7 +59,7 @@ pub fn refusal(
     let is_k3s = |name: &str| name.starts_with("k3s") || name.starts_with("containerd-shim");
     if let Some(process) = in_image.iter().find(|process| is_k3s(&process.name)) {
         return Some(format!(
-            "this machine serves: `{}` (process {}) runs; a node is never sealed, nothing was changed. Make the image of a \
+            "this machine is a node: `{}` (process {}) runs; a node is never sealed, nothing was changed. Make the image of a \
              machine that has not joined a cluster, or first take this one out of its cluster (muster leave --yes) and \
              reboot it, which stops its containers",
             process.name, process.pid

@@ -389,9 +389,11 @@ fn describe_irreversible(act: &Act) -> Option<(String, &'static str, String)> {
         }
         Act::Restart { role, .. } => step(&k3s(role), "restart-k3s", "restart k3s, as muster why says"),
         Act::Repair { role, why, .. } => step(&k3s(role), "repair", &format!("{}: {}", why.rule, why.detail)),
-        Act::PromoteLearner { .. } => {
-            step("k3s server", "promote-learner", "ask etcd to let this server vote: its k3s has started")
-        }
+        Act::PromoteLearner { .. } => step(
+            "k3s server",
+            "promote-learner",
+            "ask etcd to promote this learner, because its k3s has started",
+        ),
         Act::StopForDrill { .. } => step("k3s server", "pause-k3s", "stop k3s for a drill"),
         Act::Heal { remedy, why } => {
             let (name, rule) = remedy.subject();

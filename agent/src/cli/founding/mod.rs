@@ -159,7 +159,7 @@ fn next_steps(objectors: &Objectors, destroyed: &BTreeSet<String>) -> Vec<String
         let names = objectors.live.iter().map(String::as_str).collect::<Vec<_>>().join(" and on ");
         let place = if objectors.own { "here".to_owned() } else { format!("on {names}") };
         return vec![format!(
-            "Keep that data. If the cluster does not serve, run muster why {place}: it names the next step."
+            "Keep that data. If the cluster is not ready, run muster why {place}: it names the next step."
         )];
     };
     let mut steps = Vec::new();

@@ -127,7 +127,7 @@ fn rebuild_etcd(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: S
         // This server still has a quorum, so the request only voids another server's recovery. That stops no k3s and
         // moves no data, and the service accepts it without admission.
         paragraph!(
-            "\nAnother cluster claims to be this one: see muster why. The cluster that serves here stays as \
+            "\nAnother cluster claims to be this one: see muster why. The cluster that runs here stays as \
              it is, and earlier recoveries are void. No data is moved, here or elsewhere."
         );
     } else if let Some(preview) = preview {
@@ -210,7 +210,7 @@ fn print_plan(preview: &RecoveryPreview, voters: usize, destroyed: &BTreeSet<Str
     println!("Agents and their pods keep running.");
     if silent.iter().any(|name| !destroyed.contains(name)) {
         paragraph!(
-            "If most of the old servers start again without reaching this machine, they serve the old cluster, and you have two. Keep them off, or start them one at a time where they reach this machine."
+            "If most of the old servers start again without reaching this machine, they run the old cluster, and you have two. Keep them off, or start them one at a time where they reach this machine."
         );
     }
 }
@@ -229,16 +229,16 @@ fn print_voters(status: &Status) {
         let peer = namesakes.max_by_key(|peer| (peer.live, peer.silent_seconds.is_some()));
         let description = match peer {
             _ if *name == status.node.name => {
-                format!("this machine; its member votes: {}", yes_or_no(status.k3s.voter, "unknown"))
+                format!("this machine; healthy etcd member: {}", yes_or_no(status.k3s.voter, "unknown"))
             }
             Some(peer) if peer.live && peer.role == Role::Server => {
                 let votes = yes_or_no(peer.voter, "unknown");
-                format!("live; its member votes: {votes}; it says {:?}", peer.why)
+                format!("reachable; healthy etcd member: {votes}; it says {:?}", peer.why)
             }
             Some(peer) if peer.live => "live, but no longer a server".to_owned(),
             Some(peer) => match peer.silent_seconds {
-                Some(seconds) => format!("silent for {seconds} s"),
-                None => "silent".to_owned(),
+                Some(seconds) => format!("unreachable for {seconds} s"),
+                None => "unreachable".to_owned(),
             },
             None => "not seen since Muster started here".to_owned(),
         };
@@ -341,7 +341,7 @@ fn print_own_side(ctx: &Invocation, record: &Record) -> anyhow::Result<()> {
 
 fn print_fold_plan(peer: &StatusPeer) {
     paragraph!(
-        "{} at {} stays; its role: {:?}, its member votes: {}.",
+        "{} at {} stays; its role: {:?}, healthy etcd member: {}.",
         peer.name,
         peer.address,
         peer.role,

@@ -282,8 +282,8 @@ mod tests {
         });
         no_quorum.why = why(
             "quorum-lost",
-            "1 of 3 servers alive, 2 needed; missing: node1 at 10.0.0.1, silent for 55 s; node2 at 10.0.0.2, \
-             silent for 70 s",
+            "1 of 3 servers alive, 2 needed; missing: node1 at 10.0.0.1, unreachable for 55 s; node2 at 10.0.0.2, \
+             unreachable for 70 s",
             "start 1 of them",
         );
         let mut forming = status("undecided", "seeking", vec![peer("node1", "undecided", "seeking", None)]);

@@ -160,7 +160,7 @@ pub fn admit_deletion(data: &Data, serves: &Known<bool>) -> Result<Admitted<to::
         if serves && matches!(data, Data::Member { .. }) {
             return Known::Absent;
         }
-        let detail = "this machine does not serve in a cluster";
+        let detail = "this machine is not a ready member of a cluster";
         Known::Yes(Why::new(Rule::DataInUse, detail, "wait until it does: muster why"))
     };
     admit_change(to::DeleteDiscarded, Operation::DeleteDiscarded, |hazard| match hazard {

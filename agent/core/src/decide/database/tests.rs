@@ -297,7 +297,7 @@ fn a_server_that_may_only_be_rebooting_keeps_its_place() {
         ("one was never there", &[2, 3], &[], (Role::Server, "server-vacancy")),
         ("one reboots, and one was never there", &[2], &[4], (Role::Server, "server-vacancy")),
         // No server could promote it later.
-        ("none serves", &[], &[2, 3, 4], (Role::Server, "server-vacancy")),
+        ("none is ready", &[], &[2, 3, 4], (Role::Server, "server-vacancy")),
     ] {
         let plan = decide(&newcomer(&ours, live, silent), &ours);
         let Some(Data::Joining { role, .. }) = plan.commit.as_ref().map(|next| &next.data) else {

@@ -87,7 +87,7 @@ impl fmt::Display for Objectors {
         }
         for (names, one, several) in [
             (&self.live, "is live and holds data", "are live and hold data"),
-            (&self.silent, "is silent and may hold data", "are silent and may hold data"),
+            (&self.silent, "is unreachable and may hold data", "are unreachable and may hold data"),
             (&self.agents, "is a live agent", "are live agents"),
         ] {
             if !names.is_empty() {
@@ -327,14 +327,14 @@ fn advise_on_objection(seen: &Observed, objectors: &Objectors, era: u64) -> Stri
         |precedence| find_server(record, &seen.peers, precedence).filter(|server| server.era > record.era);
     if let Some(later) = find_restored(Precedence::Ours) {
         format!(
-            "{0} serves a copy that was restored while this cluster was unreachable, and that lacks its last writes. \
+            "{0} runs a copy that was restored while this cluster was unreachable, and that lacks its last writes. \
              Start all servers of this cluster, then keep one of the two: docs/backups.md#if-the-original-returns. \
              Only to keep the copy: muster fold --into {0} --yes",
             later.name
         )
     } else if let Some(later) = find_restored(Precedence::Theirs) {
         format!(
-            "nothing is changed here. {0} serves the cluster that was restored from this one's backup, and that \
+            "nothing is changed here. {0} runs the cluster that was restored from this one's backup, and that \
              keeps the floating address. Keep one of the two: docs/backups.md#if-the-original-returns. To give up \
              this machine's data and join that cluster: muster fold --into {0} --yes",
             later.name
@@ -343,7 +343,7 @@ fn advise_on_objection(seen: &Observed, objectors: &Objectors, era: u64) -> Stri
         && let Some(later) = find_server_of_later_era(seen)
     {
         format!(
-            "nothing is changed here. No server of this agent's cluster answers, and {0} serves a new one. \
+            "nothing is changed here. No server of this agent's cluster answers, and {0} runs a new one. \
              To join that, which stops the pods here: muster fold --into {0} --yes",
             later.name
         )
@@ -377,7 +377,7 @@ pub(in crate::decide) fn move_orphaned_agent(seen: &Observed) -> Option<Plan> {
         .or_else(|| find_server(record, &seen.peers, Precedence::Ours))?;
     let theirs = server.certificate.as_ref()?;
     let detail = format!(
-        "every server of this machine's cluster is gone, and {} serves one with the same CA",
+        "every server of this machine's cluster is gone, and {} runs one with the same CA",
         server.name
     );
     if seen.ca_checks.get(&server.address) != Some(&Known::Yes(theirs.ca_hash.clone())) {
@@ -642,7 +642,11 @@ pub(in crate::decide) fn check_discard(
     }
     let detail =
         format!("this may be the only copy of the cluster's data, and it was to be moved aside: {reason}");
-    Err(Why::new(Rule::DataInUse, detail, "the data stays where it is. Continues when another server serves"))
+    Err(Why::new(
+        Rule::DataInUse,
+        detail,
+        "the data stays where it is. Continues when another server is ready",
+    ))
 }
 
 #[cfg(test)]

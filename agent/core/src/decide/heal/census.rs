@@ -17,7 +17,7 @@ impl Census {
         }
 
         let detail = format!(
-            "the pod network has room for {ranges} Nodes, and the cluster has {nodes} ({} silent). No pod starts on \
+            "the pod network has room for {ranges} Nodes, and the cluster has {nodes} ({} unreachable). No pod starts on \
              a Node beyond that limit",
             self.silent.len()
         );

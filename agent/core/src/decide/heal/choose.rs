@@ -363,7 +363,7 @@ fn diagnose(healer: &Healer<'_>, server: &JudgedServer) -> Option<String> {
     let age = healer.verdict_age(server);
     let state = match server.verdict {
         Verdict::Gone => "has been gone",
-        Verdict::Dead => "has been silent and not Ready",
+        Verdict::Dead => "has been unreachable and not Ready",
         Verdict::Failing if age >= START_TIME => "has not served",
         _ => return None,
     };

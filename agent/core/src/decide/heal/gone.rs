@@ -166,7 +166,10 @@ fn find_long_silence(seen: &Observed, node: &NodeSeen, limit: Option<Duration>) 
         return None;
     }
 
-    Some(format!("it has been silent for more than {}, and has no volume", format_duration(limit.as_secs())))
+    Some(format!(
+        "it has been unreachable for more than {}, and has no volume",
+        format_duration(limit.as_secs())
+    ))
 }
 
 #[cfg(test)]

@@ -114,8 +114,8 @@ pub fn check_remedy(
         }
         // A failing server may still answer. Only a ready API keeps it in the cluster.
         Remedy::RemoveMember { name, loss: Loss::Failing, .. } => {
-            if *require_known(reach, "whether it serves")? == Reach::Serves {
-                return Err(Refusal::no(format!("{name} serves again: nothing is removed")));
+            if *require_known(reach, "whether it is ready")? == Reach::Serves {
+                return Err(Refusal::no(format!("{name} is ready again, so nothing is removed")));
             }
             known_quorum()?.allows(&MemberChange::RemoveDead(name))
         }

@@ -85,7 +85,7 @@ fn explain_absence(seen: &Observed, name: &str, address: IpAddr) -> Option<Strin
         Some(NoVote::Damaged) => "whose data is damaged",
         Some(NoVote::ReadOnly) => "whose disk is read-only",
         Some(NoVote::Joining) => "which is joining as a new server",
-        Some(NoVote::Unknown) => "which cannot vote",
+        Some(NoVote::Unknown) => "whose etcd member is not healthy",
     };
     Some(format!("{name} at {address}, {because}"))
 }
@@ -97,7 +97,7 @@ fn describe_silent_server(seen: &Observed, name: &str, address: IpAddr) -> Strin
 
 fn format_silence(seen: &Observed, name: &str, address: IpAddr, since: Option<Instant>) -> String {
     match since {
-        Some(since) => format!("{name} at {address}, silent for {} s", seen.age(since).as_secs()),
+        Some(since) => format!("{name} at {address}, unreachable for {} s", seen.age(since).as_secs()),
         None => format!("{name} at {address}, not seen since Muster started here"),
     }
 }
@@ -132,7 +132,7 @@ fn report_no_server(seen: &Observed, certificate: &Certificate, wanted_servers: 
     let detail = format!("no server of the cluster answers: {}", silent.join("; "));
     let next = match seen.datastore() {
         Datastore::Etcd => {
-            "start them: this machine joins the first one that serves. If all are destroyed: \
+            "start them: this machine joins the first one that is ready. If all are destroyed: \
              docs/backups.md#after-the-loss-of-every-machine"
         }
         Datastore::Database => "start one of them, or a new machine: the cluster is in the database",

@@ -145,7 +145,7 @@ fn has_joined(case: &Case<'_>) -> Option<RuleResult> {
         return None;
     }
     let next = Record { served: true, ..as_member(case) };
-    let why = Why::new(Rule::Joined, "this machine is in the cluster and Ready", "it serves");
+    let why = Why::new(Rule::Joined, "this machine is in the cluster and Ready", "there is nothing to do");
     RuleResult::plan(commits(Phase::Joining, why, next))
 }
 

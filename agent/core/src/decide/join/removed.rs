@@ -67,7 +67,7 @@ pub(in crate::decide) fn handle_removal(case: &Case<'_>) -> Option<RuleResult> {
         "its etcd left a tombstone"
     } else if seen.is_voteless() && has_member_list {
         // The missing vote alone is a weak sign, so it counts only once `ask_members_if_voteless` has got a list.
-        "its etcd runs and does not vote"
+        "its etcd runs, but is not a voting member"
     } else {
         return None;
     };

@@ -147,9 +147,8 @@ pub(in crate::decide) fn choose_configured_server(
 /// no machine can hold its data: see [`annul`].
 pub(in crate::decide) fn explain_no_server(seen: &Observed, certificate: &Certificate) -> Why {
     if let Some(fold) = &seen.record.fold {
-        let detail =
-            format!("told to join through {} at {}, which does not serve now", fold.name, fold.address);
-        let next = "continues when it serves. To join through another server: muster fold --into NODE";
+        let detail = format!("told to join through {} at {}, which is not ready", fold.name, fold.address);
+        let next = "continues when it is ready. To join through another server: muster fold --into NODE";
         return Why::new(Rule::Folding, detail, next);
     }
     let is_degraded_server = |claim: &&Claim| claim.role == Role::Server && claim.phase == Phase::Degraded;
@@ -187,12 +186,12 @@ fn explain_degraded_servers(servers: &[&Claim], missing: &[String]) -> Why {
     let is_quorum_lost = servers.iter().any(|claim| claim.why == Rule::QuorumLost);
     if missing.is_empty() && !is_quorum_lost {
         let detail = format!("no server of the cluster is healthy; {names} is on its way back");
-        return Why::new(Rule::NoServerLive, detail, "joins when one serves");
+        return Why::new(Rule::NoServerLive, detail, "joins when one is ready");
     }
 
     // No name is missing if a lost server was reimaged, because its machine is live again.
     let missing = if missing.is_empty() { "see there".to_owned() } else { missing.join("; ") };
-    let detail = format!("{names} cannot serve without a quorum; missing: {missing}");
+    let detail = format!("{names} cannot become ready without a quorum; missing: {missing}");
     let next = format!(
         "start the missing servers. Only if they are destroyed, run this on {}: muster recover",
         servers[0].name
@@ -248,7 +247,7 @@ fn describe_missing(seen: &Observed, certificate: &Certificate, silent: &BTreeSe
         peers.filter_map(|peer| seen.silent_since(&peer.claim)).max()
     };
     let describe = |name: String| match since(&name) {
-        Some(since) => format!("{name}, silent for {} s", seen.age(since).as_secs()),
+        Some(since) => format!("{name}, unreachable for {} s", seen.age(since).as_secs()),
         None => name,
     };
     names.into_iter().map(describe).collect()

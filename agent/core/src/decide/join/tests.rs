@@ -194,7 +194,7 @@ fn what_k3s_has_not_shown_yet_is_named() {
     let ours = settings(&[]);
     let (seen, _) = certified(&ours);
     let unit = "k3s is not running yet";
-    let votes = "its etcd member does not vote yet";
+    let votes = "it is not a voting etcd member yet";
     let unasked = "its etcd does not answer yet";
     let api = "its API is not ready yet";
     let node = "its Kubernetes node is not Ready yet";
@@ -224,7 +224,7 @@ fn what_k3s_has_not_shown_yet_is_named() {
     let mut seen = seen.clone();
     record(&mut seen).served = true;
     (seen.k3s.server_unit, seen.k3s.voter) = (Known::Yes(UnitSeen::Active), Known::Yes(false));
-    assert_eq!(explain_k3s_start(&seen, Role::Server).detail, "its etcd member does not vote at the moment");
+    assert_eq!(explain_k3s_start(&seen, Role::Server).detail, "its etcd member is not healthy at the moment");
 }
 
 #[test]

@@ -129,7 +129,7 @@ fn join_later_era(seen: &Observed, server: &Claim, their_cert: &Arc<Certificate>
         return Some(result);
     }
     let reason =
-        format!("this machine moves to the cluster of era {}, which {} serves", their_cert.era, server.name);
+        format!("this machine moves to the cluster of era {}, which runs on {}", their_cert.era, server.name);
     let mut next_record = Record::clone(&seen.record);
     // An annulment records why an era ended. Make one up if the server gossips none.
     let annulment = server.annulment.clone().unwrap_or_else(|| Annulment {

@@ -106,7 +106,7 @@ fn drop_unproven_decision(seen: &Observed, certificate: &Certificate) -> Option<
     if recovery_number(latest) >= accepted.number {
         return None;
     }
-    let detail = format!("no server that votes knows of recovery {} of {}", accepted.number, accepted.name);
+    let detail = format!("no healthy etcd member knows of recovery {} of {}", accepted.number, accepted.name);
     let why = Why::new(Rule::RecoveryUnproven, detail, "it is dropped here");
     let record = Record { recovery: latest.cloned(), ..Record::clone(&seen.record) };
     Some(commits(unchanged_phase(seen), why, record))
@@ -258,7 +258,7 @@ fn check_trust(seen: &Observed, certificate: &Certificate, announced: &Announced
     }
     let unsigned_cause = format!("{name} has neither signed nor confirmed that");
     let fold_advice =
-        format!("nothing is changed; if it is true: muster fold --into {name} --yes, once {name} serves");
+        format!("nothing is changed; if it is true: muster fold --into {name} --yes, once {name} is ready");
     // A server whose data is gone has as little to lose as one that never had any.
     if seen.has_server_data_to_lose() && !seen.k3s.server_data.is_absent() {
         if !signed && !from_survivor {
@@ -273,12 +273,15 @@ fn check_trust(seen: &Observed, certificate: &Certificate, announced: &Announced
     // A machine with nothing to lose follows the voters: it trusts a decision unless a voter does not know of it.
     let servers = || voting_servers(seen, certificate);
     if let Some(server) = servers().find(|claim| recovery_number(claim.recovery.as_ref()) < recovery.number) {
-        return reject(&format!("{} votes, and does not know of it", server.name), "nothing is changed");
+        return reject(
+            &format!("{} is a healthy etcd member, and does not know of it", server.name),
+            "nothing is changed",
+        );
     }
     if signed || from_survivor || servers().next().is_some() {
         return Ok(());
     }
-    reject(&unsigned_cause, "continues when a server votes")
+    reject(&unsigned_cause, "continues when a server is a healthy etcd member")
 }
 
 fn knew_survivor_as_voter(record: &Record, certificate: &Certificate, recovery: &Recovery) -> bool {
@@ -420,7 +423,7 @@ fn explain_two_clusters(seen: &Observed, recovery: &Recovery) -> Why {
     let precondition = if seen.k3s.votes() {
         ""
     } else {
-        "start k3s on its other servers first. When this server votes again: "
+        "start k3s on its other servers first. When this server has a quorum again: "
     };
     let next = format!(
         "nothing is changed here; keep one. To keep {name}'s, on every server of this one: muster fold \
@@ -443,9 +446,9 @@ pub(in crate::decide) fn report_dispute(seen: &Observed, certificate: &Certifica
         .collect();
     let first = others.first()?;
     let own_name = &seen.node.name;
-    let vote = if others.len() == 1 { "votes" } else { "vote" };
+    let have = if others.len() == 1 { "has" } else { "have" };
     let detail = format!(
-        "{} {vote} without this server, in the cluster as it was before recovery {}: there are two clusters",
+        "{} {have} a quorum without this server, in the cluster as it was before recovery {}: there are two clusters",
         others.join(", "),
         recovery.number
     );

@@ -129,9 +129,9 @@ pub struct Lost {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "kebab-case")]
 pub enum NotLost {
-    #[error("this server's etcd member votes: the quorum is not lost")]
+    #[error("this server's etcd member is healthy: the quorum is not lost")]
     OwnVotes,
-    #[error("{0} is live and its etcd member votes: the quorum is not lost")]
+    #[error("{0} is reachable and its etcd member is healthy: the quorum is not lost")]
     Serves(String),
     /// This server's log ends at its removal, and the others may have continued.
     #[error(
@@ -154,7 +154,7 @@ pub enum NotLost {
     Newer { name: String, theirs: LogEnd, own: LogEnd },
     /// The operator has not declared these voters destroyed, or accepted that they may return.
     #[error(
-        "{} {} silent, and may still have their data. Start enough of them. If they are destroyed, add \
+        "{} {} unreachable, and may still have their data. Start enough of them. If they are destroyed, add \
          --destroyed {}. If nobody knows that, add --although-they-may-return, and risk two clusters",
         .0.join(", "),
         is_or_are(.0),

@@ -146,7 +146,7 @@ fn keep_cluster_on_request(seen: &Observed, certificate: &Certificate) -> Option
     }
     let recovery = Recovery { keeps: true, ..new_decision(seen, certificate, &request.reason) };
     let detail = format!(
-        "recovery {} of {} is void: the cluster that serves here stays",
+        "recovery {} of {} is void: the cluster that runs here stays",
         conflicting.number, conflicting.name
     );
     let next = format!("on every machine of the other cluster: muster fold --into {} --yes", seen.node.name);
@@ -183,7 +183,7 @@ pub(super) fn check_for_copy(
         Some(Known::Yes(ca)) if *ca == certificate.ca_hash => {
             let new_address = seen.node.address;
             let detail = format!(
-                "this cluster serves at {old_address}, and this machine, at {new_address}, has its data, too: one of them is a copy"
+                "this cluster runs at {old_address}, and this machine, at {new_address}, has its data, too: one of them is a copy"
             );
             let next = "if this machine is the copy, make it a new node: muster reset. If the other one is, \
                         power it off, and this one continues by itself";

@@ -147,7 +147,7 @@ impl Survivor<'_> {
             let mut next = seen.record.with_data(Data::member(Role::Server, certificate));
             next.served = true;
             next.voters = BTreeMap::from([(seen.node.name.clone(), seen.node.address)]);
-            let detail = "this server is the only member, votes, and its API is ready";
+            let detail = "this server is the only etcd member, and etcd and the API are ready";
             let why = Why::new(Rule::Recovered, detail, "the others join it one at a time");
             return commits(Phase::Degraded, why, next);
         }

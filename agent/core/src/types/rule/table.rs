@@ -85,7 +85,7 @@ rules! {
             | "fix the cause that `muster why` shows. If the record is damaged, move it away; `muster revert` can then undo nothing";
         HostOtherK3s "host.other-k3s" Either:
             "k3s runs here, and Muster has no record of it: a cluster may depend on it"
-            | "changes nothing on this machine, and parks"
+            | "changes nothing on this machine"
             | "do not stop that k3s. To adopt its cluster: `muster adopt`. To keep Muster off this machine: `systemctl disable --now muster`. If Muster installed that k3s and lost its state directory, restore the directory's latest state, not an older copy";
         HostMetadata "host.metadata" Either:
             "the routing rules that keep pods away from a cloud's [metadata service](clouds.md#pods-and-the-metadata-service) were deleted, or cannot be set"
@@ -93,31 +93,31 @@ rules! {
             | r#"find the program that deletes them, or use a kernel with policy routing. If the metadata service gives no access to the cluster token, set `host.skip = ["metadata"]`"#;
         HostDefaultRoute "host.default-route" Either:
             "the machine has no default route, so it reaches no Kubernetes service"
-            | "parks, unless `node-ip` or `interface` is set"
+            | "changes nothing until `node-ip` or `interface` is set"
             | "[add a route](host.md#the-nodes-address)";
         HostHostName "host.host-name" Either:
             "Kubernetes does not accept the host name"
-            | "parks: changes nothing until you act or the cause is gone"
+            | "changes nothing until you act or the cause is gone"
             | "set `node-name`, or give the host another name";
         HostClock "host.clock" Either:
             "the clock is set to a date before 1980, so k3s would not start"
-            | "parks: changes nothing until you act or the cause is gone"
+            | "changes nothing until you act or the cause is gone"
             | "set the clock";
         HostCgroupControllers "host.cgroup.controllers" Either:
             "the kernel does not give k3s a cgroup controller that it needs"
-            | "parks: changes nothing until you act or the cause is gone"
+            | "changes nothing until you act or the cause is gone"
             | "add `cgroup_memory=1 cgroup_enable=memory` to the kernel's command line, then reboot";
         HostCgroupVersion "host.cgroup.version" Either:
             "the machine boots with cgroup version 1, and k3s refuses that since 1.35"
-            | "parks: changes nothing until you act or the cause is gone"
+            | "changes nothing until you act or the cause is gone"
             | r#"boot with version 2; or write `kubelet-arg = ["fail-cgroupv1=false"]` under `[k3s.server-config]` and `[k3s.agent-config]`"#;
         HostPort6444 "host.port.6444" Either:
             "another process uses TCP port 6444"
-            | "parks: changes nothing until you act or the cause is gone"
+            | "changes nothing until you act or the cause is gone"
             | "`muster doctor` shows the process. If it is a k3s, do not stop it: a cluster may depend on it. Move any other process to another port";
         HostPort10250 "host.port.10250" Either:
             "another process uses TCP port 10250"
-            | "parks: changes nothing until you act or the cause is gone"
+            | "changes nothing until you act or the cause is gone"
             | "`muster doctor` shows the process. If it is a k3s, do not stop it: a cluster may depend on it. Move any other process to another port";
         HostPort6443 "host.port.6443" Either:
             "another process uses TCP port 6443"
@@ -133,11 +133,11 @@ rules! {
             | "`muster doctor` shows the process. If a cluster uses it, leave it alone: this machine can still be an agent. Only if nothing uses that etcd: `systemctl disable --now etcd`";
         HostPortShadowed "host.port.shadowed" Either [Alert]:
             "a process on the host listens on a port whose traffic goes to a pod, or on TCP 80 or 443, which k3s's ingress would take over"
-            | "parks a new machine. On a member, only reports it"
+            | "does not set up a new machine. On a member, only reports it"
             | "move the process or the Service to another port, or disable Traefik. See [ports that k3s takes](host.md#ports-that-k3s-takes)";
         HostDiskExec "host.disk.exec" Either:
             "k3s's data directory is on a file system that is mounted with `noexec`, and k3s runs its binaries from there"
-            | "parks: changes nothing until you act or the cause is gone"
+            | "changes nothing until you act or the cause is gone"
             | "mount it without `noexec`. Only on a machine that was never in a cluster: set `k3s.data-dir` to another file system";
         HostSysctlNetIpv4IpForward "host.sysctl.net.ipv4.ip_forward" Either:
             "another program switched IP forwarding off while k3s runs. The same rule watches the other [needed sysctls, and swap](host.md#while-k3s-runs)"
@@ -281,11 +281,11 @@ rules! {
             | "";
         DuplicateName "duplicate-name" Either:
             "another live machine has this machine's name"
-            | "parks, unless this machine holds data"
+            | "changes nothing, unless this machine holds data"
             | "give this machine a host name of its own, or set `node-name`";
         IdentityCloned "identity-cloned" Either:
             "this machine's disk is a copy of another machine's disk, or a snapshot from before it joined"
-            | "parks the copy, or both machines; k3s of the original keeps running"
+            | "changes nothing on the copy, or on both machines; k3s of the original keeps running"
             | "on the copy, run `muster reset`, or power it off. Then restart `muster` on the original, and repeat that if it still reports this rule";
         DiskRolledBack "disk-rolled-back" Muster:
             "this member's disk was restored from a snapshot"
@@ -321,7 +321,7 @@ rules! {
             | "if it lasts, look at the server that `muster why` shows: start it, give it the new token, or upgrade its Muster";
         ClusterRenamed "cluster-renamed" Either:
             "`cluster` in the configuration is not the name with which this machine joined its cluster"
-            | "parks: changes nothing until you act or the cause is gone"
+            | "changes nothing until you act or the cause is gone"
             | "put the old name back, and restart `muster`: a cluster cannot be renamed. Only to move this machine to another cluster: `muster reset`";
     }
     "Creating the cluster" STEPS {
@@ -335,7 +335,7 @@ rules! {
             | "";
         TooManyFounders "too-many-founders" Either:
             "so many machines have booted that two separate groups could each reach the number in `founders`, and create two clusters"
-            | "parks: changes nothing until you act or the cause is gone"
+            | "changes nothing until you act or the cause is gone"
             | "copy the line that `muster why` shows into the configuration of every machine, and restart `muster` there. It [names the founders](create.md#which-machines-create-the-cluster)";
         NotAFounder "not-a-founder" Either:
             "this machine is not listed in `founders`"
@@ -343,7 +343,7 @@ rules! {
             | "start the listed machines. If this machine should be one of them, add its address to `founders` on every machine";
         OneFounderManyMachines "one-founder-many-machines" Either:
             "with `founders = 1`, every machine that has this configuration could create a cluster of its own"
-            | "parks: changes nothing until you act or the cause is gone"
+            | "changes nothing until you act or the cause is gone"
             | "copy the line that `muster why` shows into the configuration of every machine. It names the one machine that creates the cluster";
         GroupExceedsFounders "group-exceeds-founders" Either:
             "this autoscaling group can grow so large that two parts of it could each reach the number in `founders`, and create two clusters"
@@ -420,7 +420,7 @@ rules! {
             | "put the settings back that `muster why` shows";
         BallotsUsedUp "ballots-used-up" Either:
             "a machine sent the highest possible attempt number, so no further attempt to create the cluster can start. Muster itself never sends it"
-            | "parks: changes nothing until you act or the cause is gone"
+            | "changes nothing until you act or the cause is gone"
             | "find out which machine holds the token and is not yours; then [annul the \
                cluster](recovery.md#the-founder-is-gone)";
         Founding "founding" Muster:
@@ -509,15 +509,15 @@ rules! {
             | "start the machines in `founders`. If it lists no addresses, and only if there is no cluster yet: add the line that `muster why` shows to the configuration of every machine";
         CertificateLost "certificate-lost" Either:
             "this machine was in a cluster, and its ledger has no record of it any more"
-            | "parks: changes nothing until you act or the cause is gone"
+            | "changes nothing until you act or the cause is gone"
             | "restore the latest state of the state directory, not an older copy. Otherwise rejoin as a new node: `muster reset`";
         ForeignK3s "foreign-k3s" Either:
             "k3s was installed here without Muster, and it has data: a cluster may depend on it"
-            | "parks, and changes none of it"
+            | "waits, and changes none of it"
             | "adopt its cluster with `muster adopt`, or do not run Muster on this machine. Or move its workloads away first, and then remove that k3s with `k3s-uninstall.sh`";
         UnclaimedData "unclaimed-data" Either:
             "this machine has k3s server data, and Muster has no record of its cluster"
-            | "parks, and changes none of it"
+            | "waits, and changes none of it"
             | "a cluster may depend on the data, so restore the latest state of Muster's state directory, not an older copy. Only if nobody needs the data any more: `muster reset`";
         DataNotEmpty "data-not-empty" Muster:
             "this machine could create the cluster, and it has data of another one"
@@ -535,7 +535,7 @@ rules! {
             | "start the database, or correct `k3s.datastore` or the password file. Muster reads the file again by itself";
         DatastoreFounder "datastore-founder" Either:
             "only one machine can create the cluster in an external database, and another one is doing so"
-            | "continues when that machine's cluster serves, or when it gives up"
+            | "continues when that machine's cluster is ready, or when it gives up"
             | "start that machine. Only if it is destroyed: `muster founding open --yes`";
         DatastoreReplaced "datastore-replaced" Either:
             "the external database does not hold this machine's cluster: it was emptied, replaced, or restored from another cluster's backup"
@@ -573,7 +573,7 @@ rules! {
             | "";
         DataInUse "data-in-use" Either:
             "this may be the only copy of the cluster's data"
-            | "keeps it, until another server of the cluster serves"
+            | "keeps it, until another server of the cluster is ready"
             | "start the other servers";
         AnnulmentUnproven "annulment-unproven" Either:
             "another machine reports that the cluster's creation was annulled, and this machine cannot check that"
@@ -619,7 +619,7 @@ rules! {
             | "start a server. Only if all are destroyed: [go back to a backup](backups.md#after-the-loss-of-every-machine); with an [external database](databases.md), start a new machine";
         ForeignData "foreign-data" Either:
             "this machine has k3s data of a cluster that Muster has no record of"
-            | "parks, and changes none of it"
+            | "waits, and changes none of it"
             | "a cluster may depend on this data, so check whether `kubectl get nodes` on its servers lists this machine. Only if nobody needs the data any more: `muster reset`";
         AskingMembers "asking-members" Muster:
             "this machine asks a server who the other servers are, to choose its role"
@@ -679,7 +679,7 @@ rules! {
             | "install your CNI plugin now; `kubectl` works on the servers";
         Joined "joined" Muster:
             "this machine has joined, and is healthy"
-            | "serves"
+            | "keeps the machine healthy"
             | "";
         Serving "serving" Muster(Unlimited):
             "nothing is wrong"
@@ -688,7 +688,7 @@ rules! {
     }
     "Healing" STEPS {
         ServerSilent "server-silent" Muster(Healing):
-            "a server does not answer or does not serve, or its cloud terminated it seconds ago"
+            "a server does not answer or is not ready, or its cloud terminated it seconds ago"
             | "waits for `healing.grace-s`, then replaces it"
             | "nothing; or start it";
         ServerRemoved "server-removed" Muster:
@@ -824,7 +824,7 @@ rules! {
             | "downloads and tests the new binary: one server at a time, then the agents"
             | "if it lasts, look at the machine that `muster why` shows";
         MusterUpgradeHalted "muster-upgrade-halted" Either:
-            "the new Muster exited, or did not serve within three minutes"
+            "the new Muster exited, or was not ready within three minutes"
             | "rolls back to the old binary, and upgrades no other machine"
             | "find the cause: `journalctl -u muster`. Then `muster upgrade muster FILE` on a server";
         MusterUpgradeSkipped "muster-upgrade-skipped" Either:
@@ -1035,7 +1035,7 @@ rules! {
             | "mount its disk. If the data is gone, give k3s a server and a token, and run `muster adopt --undo`";
         AdoptionRefused "adoption-refused" Person:
             "this machine's k3s belongs to another cluster than its token"
-            | "parks, and leaves k3s alone"
+            | "waits, and leaves k3s alone"
             | "`muster adopt --undo`";
     }
     "Steps that failed" STEPS {
@@ -1132,7 +1132,7 @@ rules! {
         Recovered "recovered" Muster:
             "the recovery has finished: this server is the only etcd member, and is healthy"
             | "the other machines join one at a time"
-            | "nothing. Delete the Nodes of machines that never return: `kubectl delete node NAME`";
+            | "nothing. Remove the machines that will not return: `muster remove NAME`";
         RecoveryHeard "recovery-heard" Muster:
             "another server recovered the cluster"
             | "a server of the old cluster moves its data aside, and joins as a new node"
@@ -1143,7 +1143,7 @@ rules! {
             | "`muster why` shows both clusters, and the command that keeps one";
         RecoveryAgainstQuorum "recovery-against-quorum" Either:
             "another server was recovered, and this one still has a quorum: there are two clusters"
-            | "parks, and changes nothing"
+            | "waits, and changes nothing"
             | "choose one. `muster why` shows the command for each";
         RecoveryDisputed "recovery-disputed" Either:
             "this server was recovered, and others still run the old cluster: there are two clusters"
@@ -1159,11 +1159,11 @@ rules! {
             | "give them their old addresses back. Or run the `muster recover` that `muster why` shows, on the server with the newest data";
         RecoveryRolledBack "recovery-rolled-back" Either:
             "this server once recovered the cluster, and its disk was since restored to a state from before that recovery"
-            | "parks: changes nothing until you act or the cause is gone"
+            | "changes nothing until you act or the cause is gone"
             | "`muster reset`";
         TwoRecoveries "two-recoveries" Person:
             "two servers recovered the cluster separately, and both are running (split brain)"
-            | "parks: changes nothing until you act or the cause is gone"
+            | "changes nothing until you act or the cause is gone"
             | "choose one, and run `muster fold --into NODE` on the machines of the other";
         FoldAsks "fold-asks" Muster:
             "this machine was told to move to another cluster, and asks a server there"

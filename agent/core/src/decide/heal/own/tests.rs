@@ -167,7 +167,7 @@ fn an_agent_names_the_lost_quorum_that_the_servers_tell_it_of() {
     heal_of(&mut seen).since.silent = [(id(3), seen.now - Duration::from_secs(7))].into();
     let why = decide(&seen, &ours).why.swap_remove(0);
     assert_eq!(why.rule, "quorum-lost");
-    for part in ["node2 reports", "node3 at 10.0.0.3, silent for 7 s"] {
+    for part in ["node2 reports", "node3 at 10.0.0.3, unreachable for 7 s"] {
         assert!(why.detail.contains(part), "{part}: {why:?}");
     }
     for peer in view(&mut seen).peers.values_mut() {
@@ -175,7 +175,7 @@ fn an_agent_names_the_lost_quorum_that_the_servers_tell_it_of() {
     }
     let why = decide(&seen, &ours).why.swap_remove(0);
     assert_eq!(why.rule, "no-server-live", "nobody is left to tell it");
-    for part in ["node2 at 10.0.0.2", "node3 at 10.0.0.3, silent for 7 s"] {
+    for part in ["node2 at 10.0.0.2", "node3 at 10.0.0.3, unreachable for 7 s"] {
         assert!(why.detail.contains(part), "{part}: {why:?}");
     }
 }
@@ -638,7 +638,9 @@ fn a_lost_quorum_names_who_is_missing() {
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "quorum-lost");
     let detail = &plan.why[0].detail;
-    for words in ["1 of 3", "2 needed", "node2 at 10.0.0.2, silent for 7 s", "node3 at 10.0.0.3, not seen"] {
+    for words in
+        ["1 of 3", "2 needed", "node2 at 10.0.0.2, unreachable for 7 s", "node3 at 10.0.0.3, not seen"]
+    {
         assert!(detail.contains(words), "{detail}");
     }
     assert!(
