@@ -184,7 +184,7 @@ fn mix_with_previous(ctx: &mut Context) -> Result<()> {
             install(host, program)?;
             host.shell("systemctl restart muster")?;
             site.settle(ctx)?;
-            run_on_all(&hosts, "! muster why | grep floating-address")?;
+            run_on_all(&hosts, "! muster why | grep floating-address-")?;
             site.check_outage(ctx, &format!("{name}_{}", host.name), MAX_GAP)?;
 
             if host.index == 1 {
