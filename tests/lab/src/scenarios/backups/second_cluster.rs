@@ -99,7 +99,7 @@ fn original_returns(ctx: &mut Context) -> Result<()> {
     await_note(ctx, original, "annulment-refused")?;
     await_note(ctx, restored, "two-clusters")?;
     wait_for(ctx, restored, "muster status | grep 'other cluster'", 30)?;
-    wait_for(ctx, restored, "muster status | grep '1 of 1 server'", 30)?;
+    wait_for(ctx, restored, "muster status | grep 'Control plane: 1 of 1 up'", 30)?;
 
     restored.power_cut()?;
     ctx.throughout(12, || run(original, &format!("! {HOLDS_ADDRESS}")).map(drop))?;

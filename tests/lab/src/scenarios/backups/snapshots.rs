@@ -233,8 +233,11 @@ pub(crate) fn kept(ctx: &mut Context, lab: &Lab, bucket: &Bucket, server: &Host)
     })?;
     ctx.fact_seconds("stored_seconds", began);
     ctx.until("every machine knows that", 30, || {
-        let knows =
-            |host: &Host| host.shell("muster status").is_ok_and(|text| text.contains("and in the bucket"));
+        // A released Muster may run here, and only its JSON has stayed the same.
+        let knows = |host: &Host| {
+            let status = host.status_text().and_then(|text| serde_json::from_str::<Value>(&text).ok());
+            status.is_some_and(|status| status["backup"]["stored"] == true)
+        };
         Ok(lab.hosts.iter().all(knows).then_some(()))
     })?;
     Ok(id)
