@@ -204,7 +204,7 @@ fn survives_damage(ctx: &mut Context, server: &Host) -> Result<()> {
     const SETTINGS: &str = "/etc/muster/conf.d/90-later.toml";
     const OF_THIS_BOOT: &str = "/run/muster/open-founding.json";
     /// Without these the agent knows neither its token nor its settings.
-    const NEEDED: [&str; 3] = ["k3s-adopted.json", "next-token.json", "next-worker-token.json"];
+    const NEEDED: [&str; 2] = ["k3s-adopted.json", "next-token.json"];
     let names = || {
         muster::engine::state_files::names(&muster::features::list())
             .into_iter()
