@@ -17,6 +17,7 @@ impl RealWorld {
         RestartSeen {
             certificate_secs_left: self.k3s.seconds_until_leaf_expiry(),
             restarted_at: self.k3s.restarted_at,
+            is_password_untried: self.k3s.is_password_untried(),
             is_etcd_leader: leader.as_ref() == Some(&self.node.name),
             release: self.k3s.running.clone(),
             changed_settings: self.k3s.changed_settings.clone(),

@@ -32,6 +32,7 @@ const MEMBER: &[MemberRule] = &[
     handle_lost_server_data,
     handle_lost_agent_data,
     server::redirect_cut_off_agent,
+    server::stop_agent_with_old_password,
     // An operator's request takes precedence over the cluster's actions on this machine.
     follow_order_to_leave,
     removed::handle_removal,

@@ -703,6 +703,29 @@ fn k3s_does_not_wait_for_a_server_that_is_gone_while_there_is_another() {
 }
 
 #[test]
+fn a_refused_agent_is_stopped_only_for_a_password_that_it_has_not_tried() {
+    let ours = settings(&[]);
+    let (mut seen, born) = certified(&ours);
+    hears(&mut seen, server(7, &born, &ours), &ours);
+    seen.k3s.configured_server = Known::Yes(address(7));
+    seen.k3s.agent_unit = Known::Yes(UnitSeen::Active);
+    seen.k3s.agent_data = Known::Yes(());
+    seen.k3s.ready = Known::Yes(false);
+    let refusal = crate::k3s::K3sFault::Logged(Rule::K3sPasswordRefused, "not authorized".into());
+
+    for data in [Data::member(Role::Agent, &born), Data::joining(Role::Agent, &born)] {
+        record(&mut seen).data = data;
+        for (is_refused, is_untried) in [(true, true), (true, false), (false, true)] {
+            seen.k3s.faults = Vec::from_iter(is_refused.then(|| refusal.clone()));
+            heal_of(&mut seen).restart.is_password_untried = is_untried;
+
+            let stops = decide(&seen, &ours).acts.contains(&Act::Stop { role: Role::Agent });
+            assert_eq!(stops, is_refused && is_untried, "{:?}", seen.record.data);
+        }
+    }
+}
+
+#[test]
 fn an_agent_whose_server_is_gone_is_sent_through_another() {
     let ours = settings(&[]);
     let (mut seen, born) = certified(&ours);

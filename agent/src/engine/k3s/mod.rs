@@ -94,6 +94,8 @@ pub(crate) struct K3s {
     /// Whether pods' packets leave by the interface of the default route.
     pub(super) pods_by_route: bool,
     start_ordered_at: Option<Instant>,
+    /// When one of a rotated token's passwords was selected for k3s's files.
+    password_chosen_at: Option<Instant>,
     pub(super) restarted_at: Option<Instant>,
     /// The running release and the staged one.
     pub(crate) running: ReleaseSeen,
@@ -155,6 +157,7 @@ impl K3s {
             certificates: None,
             pods_by_route: false,
             start_ordered_at: None,
+            password_chosen_at: None,
             restarted_at: None,
             running: ReleaseSeen::default(),
             changed_settings: Vec::new(),
@@ -256,9 +259,16 @@ impl K3s {
     }
 
     pub(super) fn use_passwords(&mut self, id: Option<&str>) {
-        if let Some(passwords) = id.and_then(|id| self.password_history.by_id(id)) {
-            self.passwords = passwords.clone();
+        let Some(passwords) = id.and_then(|id| self.password_history.by_id(id)) else { return };
+        if self.password_chosen_at.is_none() || passwords.agent != self.passwords.agent {
+            self.password_chosen_at = Some(clock::now());
         }
+        self.passwords = passwords.clone();
+    }
+
+    /// Whether this process has selected a password since it last started k3s.
+    pub(super) fn is_password_untried(&self) -> bool {
+        self.password_chosen_at > self.start_ordered_at
     }
 
     pub(super) fn save_mounts(&mut self) {

@@ -262,6 +262,25 @@ fn a_known_id_selects_its_passwords_and_an_unknown_one_changes_nothing() {
 }
 
 #[test]
+fn a_selected_password_is_untried_until_k3s_starts() {
+    with_engine(async |real, _| {
+        let id = real.k3s.passwords.id();
+        assert!(!real.k3s.is_password_untried());
+        real.k3s.use_passwords(Some(&id));
+        assert!(real.k3s.is_password_untried());
+
+        real.k3s.start(K3sRole::Agent).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        real.k3s.use_passwords(Some(&id));
+        assert!(!real.k3s.is_password_untried());
+
+        real.k3s.passwords.agent = muster_core::types::Secret::new("another password".to_owned());
+        real.k3s.use_passwords(Some(&id));
+        assert!(real.k3s.is_password_untried());
+    });
+}
+
+#[test]
 fn an_agent_knows_the_servers_of_its_balancer() {
     with_engine(async |real, _| {
         assert!(real.k3s.listed_servers().is_empty());

@@ -22,6 +22,8 @@ pub struct RestartSeen {
     pub certificate_secs_left: Known<i64>,
     /// When this Muster process last restarted k3s.
     pub restarted_at: Option<Instant>,
+    /// Whether k3s may have started with another of a rotated token's passwords than the one that is selected now.
+    pub is_password_untried: bool,
     /// Whether this server leads etcd.
     pub is_etcd_leader: bool,
     pub release: ReleaseSeen,

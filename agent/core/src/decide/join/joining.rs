@@ -28,9 +28,10 @@ const JOINING: &[MemberRule] = &[
     give_up::give_up_if_overdue,
     has_joined,
     records_membership_of_voter,
-    // A running k3s keeps running, unless the server through which it joins is gone.
+    // A running k3s keeps running, unless the server through which it joins is gone, or has a new password.
     lets_k3s_start,
     stops_if_join_server_is_gone,
+    server::stop_agent_with_old_password,
     deletes_old_node_with_its_name,
     has_data_of_another_cluster,
     // Before any rule that asks other servers, because they may be unable to answer without this server's vote.

@@ -70,6 +70,22 @@ pub(in crate::decide) fn redirect_cut_off_agent(case: &Case<'_>) -> Option<RuleR
     RuleResult::plan(acts(Phase::Degraded, Why::new(Rule::ServerGone, detail, next), steps, FAST_TICK))
 }
 
+/// Stops an agent's k3s that was starting while its server changed the passwords. k3s reads its token file only once,
+/// and would repeat the old password forever. The next start has the current one.
+pub(in crate::decide) fn stop_agent_with_old_password(case: &Case<'_>) -> Option<RuleResult> {
+    let Case { seen, role, .. } = *case;
+    let is_refused =
+        case.is_k3s_running() && !seen.is_ready(role) && seen.k3s.has_fault(Rule::K3sPasswordRefused);
+    if role != Role::Agent || !is_refused || !seen.heal.restart.is_password_untried {
+        return None;
+    }
+    let detail = "the server has refused k3s's password, which has changed since k3s started";
+    let why =
+        Why::new(Rule::K3sPasswordsChanging, detail, "k3s restarts with the current one; pods keep running");
+    let phase = if seen.record.served { Phase::Degraded } else { Phase::Joining };
+    RuleResult::plan(acts(phase, why, [Act::Stop { role }], FAST_TICK))
+}
+
 /// The server that a running agent was started with. k3s's configuration names that server, even if it is gone,
 /// until the agent is sent to another one. `None` on a server, which finds the others through etcd's members.
 pub(in crate::decide) fn server_of_running_agent(seen: &Observed, role: Role) -> Option<IpAddr> {

@@ -317,7 +317,7 @@ rules! {
             | "correct the error that `muster why` shows, such as an admission webhook. `kubectl` as root on a server needs no binding";
         K3sPasswordsChanging "k3s-passwords-changing" Muster(Rollout):
             "the new token has new passwords for k3s, and some servers still accept the old ones"
-            | "restarts k3s on one server at a time, while all others are up"
+            | "restarts k3s on one server at a time, while all others are up. It also restarts an agent that is refused with the old password"
             | "if it lasts, look at the server that `muster why` shows: start it, give it the new token, or upgrade its Muster";
         ClusterRenamed "cluster-renamed" Either:
             "`cluster` in the configuration is not the name with which this machine joined its cluster"

@@ -10,6 +10,7 @@ use crate::host::Host;
 use crate::lab::Lab;
 use crate::scenarios::address::floating;
 use crate::scenarios::context::Context;
+use crate::scenarios::healing::heal::role;
 use crate::writer::Writer;
 
 fn add_worker(ctx: &mut Context, lab: &mut Lab, index: u8, token: &str) -> Result<Host> {
@@ -128,4 +129,35 @@ pub(super) fn on_three_servers(ctx: &mut Context) -> Result<()> {
     let is_excused = are_resets && met.lost.len() <= lab.hosts.len();
     ensure!(met.kept > 0 && is_excused, "writes have failed: {:?}", met.lost);
     Ok(())
+}
+
+/// Puts an agent into the state of one whose k3s began to join just before its server changed the passwords.
+pub(super) fn agent_with_old_password(ctx: &mut Context) -> Result<()> {
+    const FILE: &str = "/etc/rancher/k3s/muster-agent-token";
+    let lab = ctx.cluster().agents(1).up()?;
+    let with_role = |wanted| lab.hosts.iter().find(|host| role(host) == wanted).context("a role is missing");
+    let (server, agent) = (with_role("server")?, with_role("agent")?);
+    let old_password = read_agent_password(agent)?;
+    agent.shell(&format!("cp -p {FILE} /root/old-token"))?;
+
+    let done = server.inside(&["muster", "token", "rotate", "--wait"], ctx.limit(150))?;
+    ensure!(done.success(), "{}", done.stderr);
+    ctx.until("the agent has the new password", 120, || {
+        Ok((read_agent_password(agent)? != old_password).then_some(()))
+    })?;
+
+    // With its certificate, k3s would need no password.
+    agent.shell(&format!(
+        "systemctl stop muster k3s-agent && cp -p /root/old-token {FILE} \
+         && rm -f /var/lib/rancher/k3s/agent/client-kubelet.crt && systemctl start --no-block k3s-agent"
+    ))?;
+    ctx.until("the server refuses k3s", 60, || {
+        Ok(agent.journal(Some("k3s-agent.service"), &[])?.contains("not authorized").then_some(()))
+    })?;
+
+    agent.shell("systemctl start muster")?;
+    ctx.until("k3s has joined with the new password", 120, || {
+        Ok(agent.shell("systemctl is-active k3s-agent && muster health --ready").ok())
+    })?;
+    ctx.formed(&lab, &lab.hosts, 1, 60).map(drop)
 }

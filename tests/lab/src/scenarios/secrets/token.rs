@@ -46,6 +46,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "the manual's steps for new CAs after a leak: old certificates and tokens are refused, and a new machine joins",
         super::leak::new_cas,
     ).long().real_only("the stand-in cannot rotate CAs"),
+    Scenario::new(
+        "token-starting-agent",
+        "an agent whose k3s starts with the old password during a rotation still joins",
+        super::lockout::agent_with_old_password,
+    )
+    .long(),
 ];
 
 /// Both tokens are understood from here on.
