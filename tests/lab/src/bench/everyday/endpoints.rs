@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::json;
+use muster_core::types::brief;
+use muster_sys::edge::clock;
+use serde_json::{Value, json};
 
 use super::{Figures, Row, Side};
 use crate::bench::group::api::Api;
@@ -41,11 +43,29 @@ pub(super) fn measure(ctx: &mut Context, figures: &mut Figures) -> Result<()> {
     ensure!(count_ready()? == all, "the agent does not have {all} ready endpoints");
 
     agent.power_cut()?;
+    let cut_at = clock::wall_milliseconds();
     figures.time(Row::Endpoints, Side::Muster, || {
         ctx.until_every(Duration::from_millis(500), "the agent has no ready endpoint", 60, || {
             Ok(matches!(count_ready(), Ok(0)).then_some(()))
         })
-    })
+    })?;
+    print_steps(&lab.hosts, &agent.name, cut_at)
+}
+
+/// Prints what the servers have logged about the dead machine, in seconds since the cut.
+fn print_steps(hosts: &[Host], dead: &str, cut_at: i64) -> Result<()> {
+    for host in hosts {
+        let log = String::from_utf8(host.read("/var/lib/muster/decisions.jsonl").unwrap_or_default())?;
+        for entry in log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()) {
+            let at = entry["unix_ms"].as_i64().unwrap_or_default();
+            if entry["subject"] == dead && at >= cut_at {
+                let seconds = Duration::from_millis(at.abs_diff(cut_at)).as_secs_f64();
+                let detail = brief(entry["detail"].as_str().unwrap_or_default());
+                eprintln!("{seconds:7.1} s  {}: {detail}", host.name);
+            }
+        }
+    }
+    Ok(())
 }
 
 /// A Service with a pod on each host. The first host is a server.
