@@ -25,7 +25,8 @@ fn find_server(lab: &Lab) -> Result<&Host> {
 }
 
 fn time_command(figures: &mut Figures, row: Row, host: &Host, line: &str) -> Result<()> {
-    figures.time(row, Side::Muster, || run_command(host, line).map(drop))
+    // The command's progress has the time of each step.
+    figures.time(row, Side::Muster, || run_command(host, line).map(|progress| eprint!("{progress}")))
 }
 
 fn can_upgrade(ctx: &Context) -> bool {
