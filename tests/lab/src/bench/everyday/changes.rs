@@ -25,8 +25,7 @@ fn find_server(lab: &Lab) -> Result<&Host> {
 }
 
 fn time_command(figures: &mut Figures, row: Row, host: &Host, line: &str) -> Result<()> {
-    // The command's progress has the time of each step.
-    figures.time(row, Side::Muster, || run_command(host, line).map(|progress| eprint!("{progress}")))
+    figures.time(row, Side::Muster, || run_command(host, line).map(drop))
 }
 
 fn can_upgrade(ctx: &Context) -> bool {
