@@ -68,7 +68,11 @@ pub(crate) fn rehearse(
         }
         Ok(None) => println!("The rehearsal has passed."),
         Ok(Some(cause)) => {
-            bail!("the rehearsal has failed: {cause}. If only the sandbox is at fault, add --no-rehearsal")
+            let way_out = match purpose {
+                Purpose::BeforeChange => "add --no-rehearsal",
+                Purpose::DryRun => "upgrade with --no-rehearsal instead of --dry-run",
+            };
+            bail!("the rehearsal has failed: {cause}. If only the sandbox is at fault, {way_out}")
         }
         Err(cause) => purpose.report_obstacle(&cause)?,
     }

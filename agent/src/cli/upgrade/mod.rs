@@ -294,7 +294,9 @@ fn k3s(ctx: &Invocation, args: &K3sArgs) -> anyhow::Result<u8> {
         rehearse_release(ctx, settings, &K3sSettings { sha256, ..unpinned }, purpose)?;
     }
     if args.dry_run {
-        paragraph!("Muster would accept this upgrade. Nothing was changed. To begin: {command_to_repeat}");
+        let consent = if here.restart_stops_api() { " --yes" } else { "" };
+        println!("Muster would accept this upgrade. Nothing was changed.");
+        println!("To begin: {command_to_repeat}{consent}");
         return Ok(DONE);
     }
     here.back_up()?;
