@@ -440,7 +440,7 @@ fn verify(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8>
         }
         Ok((about, manifest)) => {
             print_summary(about, manifest);
-            println!("It is intact, and this machine's token decrypts it.");
+            println!("It is intact, and the token decrypts it.");
         }
         Err(error) => println!("Backup {id} cannot be used: {error:#}."),
     }
