@@ -2,17 +2,18 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::upgrade::{good, put, reaches, releases, sources};
+use super::upgrade::{good, put, put_relabelled, reaches, releases, sources};
 use crate::scenarios::Scenario;
 use crate::scenarios::backups::kept_data::uninstall;
 use crate::scenarios::backups::latest_backup::{await_label, label};
 use crate::scenarios::commands::invite::{join, run};
 use crate::scenarios::context::Context;
 use crate::scenarios::healing::heal::role;
+use crate::workloads::Workloads;
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "upgrade-rollback",
-    "a dry run upgrades nothing; after the upgrade, the same machines return to the old release from a backup",
+    "a dry run upgrades nothing; after the upgrade, the same machines return to the old release from a backup, and keep a local volume",
     rolls_back,
 )
 .long()
@@ -20,7 +21,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
 
 fn rolls_back(ctx: &mut Context) -> Result<()> {
     let (drop_in, sources) = sources(ctx);
-    let lab = ctx.cluster().agents(1).file(drop_in, &sources).unwatched().up()?;
+    let lab = ctx.cluster().agents(1).with_workloads().file(drop_in, &sources).unwatched().up()?;
     let with_role = |wanted| lab.hosts.iter().find(|host| role(host) == wanted).context("a role is missing");
     let (server, agent) = (with_role("server")?, with_role("agent")?);
     let (old, new) = (ctx.binaries.version.clone(), good(ctx));
@@ -28,9 +29,14 @@ fn rolls_back(ctx: &mut Context) -> Result<()> {
     let dry_run = format!("muster upgrade k3s {new} --dry-run");
     let refusal = server.refuses(&dry_run)?;
     ensure!(refusal.contains("cannot be tested"), "without the release, the dry run says: {refusal}");
+    let broken = put_relabelled(server, &old, false)?;
+    let refusal = run(server, &format!("! muster upgrade k3s {broken} --dry-run 2>&1"))?;
+    ensure!(refusal.contains("the rehearsal has failed"), "of a broken release, the dry run says: {refusal}");
+
     lab.hosts.iter().try_for_each(|host| put(host, &new))?;
     let said = run(server, &dry_run)?;
     ensure!(said.contains("The rehearsal has passed"), "the dry run says: {said}");
+    let (_, suggested) = said.split_once("To begin: ").context("the dry run suggests no command")?;
     ctx.throughout(10, || {
         let shown = run(server, "muster upgrade --output json")?;
         ensure!(!shown.contains(&new), "the dry run has left a trace: {shown}");
@@ -38,13 +44,18 @@ fn rolls_back(ctx: &mut Context) -> Result<()> {
     })?;
     ensure!(releases(&lab)?.iter().all(|runs| runs.starts_with(&old)), "the dry run has upgraded a machine");
 
+    if ctx.binaries.real {
+        ctx.workloads = Some(Workloads::start_on(server, agent)?);
+    }
+    ctx.verify_workloads(server, &lab.hosts)?;
     label(server, "before")?;
     run(server, "umask 077; muster token show >/root/cluster-token")?;
     run(server, "muster backup save --to /root/before-upgrade.backup")?;
-    run(server, &format!("muster upgrade k3s {new} --yes"))?;
+    run(server, suggested.trim())?;
     reaches(ctx, &lab, &new, 400)?;
     label(server, "after")?;
 
+    run(server, "muster backup verify /root/before-upgrade.backup --token-file /root/cluster-token")?;
     for host in [agent, server] {
         uninstall(host, "--give-up-cluster")?;
         // The uninstall has deleted the settings that the lab itself needs.
@@ -64,5 +75,6 @@ fn rolls_back(ctx: &mut Context) -> Result<()> {
         let version = run(host, "k3s --version")?;
         ensure!(version.contains(&old), "{} has {version}", host.name);
     }
-    reaches(ctx, &lab, &old, 120).map(drop)
+    reaches(ctx, &lab, &old, 120)?;
+    ctx.verify_workloads(server, &lab.hosts)
 }
