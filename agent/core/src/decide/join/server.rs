@@ -79,7 +79,7 @@ pub(in crate::decide) fn stop_agent_with_old_password(case: &Case<'_>) -> Option
     if role != Role::Agent || !is_refused || !seen.heal.restart.is_password_untried {
         return None;
     }
-    let detail = "the server has refused k3s's password, which has changed since k3s started";
+    let detail = "the server has refused k3s's password, which may have changed since k3s started";
     let why =
         Why::new(Rule::K3sPasswordsChanging, detail, "k3s restarts with the current one; pods keep running");
     let phase = if seen.record.served { Phase::Degraded } else { Phase::Joining };
