@@ -126,10 +126,7 @@ pub fn main() -> ExitCode {
     parsed.map_or_else(|error| report_usage(&error), execute)
 }
 
-fn execute(mut cli: Cli) -> ExitCode {
-    if matches!(cli.command, Command::Up { .. }) {
-        up::complete_token_path(&mut cli.settings);
-    }
+fn execute(cli: Cli) -> ExitCode {
     let json = match wants_json(cli.output) {
         Ok(json) => json,
         // An invalid output format must not keep a service from starting.

@@ -1,6 +1,6 @@
 //! The settings on the command line. Each flag is defined once, for parsing, help and the settings.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use serde_json::Value as Json;
@@ -62,6 +62,7 @@ impl Flags {
         // Serde names each field like its flag, so the fields can be looked up by key.
         let Ok(Json::Object(given)) = serde_json::to_value(self) else { return Vec::new() };
         let value = |key: &Key| match given.get(key.flag().trim_start_matches('-'))? {
+            Json::String(path) if *key == Key::TokenFile => Some(Value::Text(complete_path(path))),
             Json::String(text) => Some(Value::Text(text.clone())),
             Json::Number(number) => number.as_u64().map(Value::Whole),
             Json::Array(items) => {
@@ -82,6 +83,15 @@ impl Flags {
     }
 }
 
+/// A path on the command line is relative to the working directory, but a setting needs a full one.
+fn complete_path(path: &str) -> String {
+    match std::path::absolute(path) {
+        // On Windows, a path of a node would gain a drive letter.
+        Ok(full) if !Path::new(path).has_root() => full.display().to_string(),
+        _ => path.to_owned(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use clap::{Args, FromArgMatches};
@@ -97,6 +107,15 @@ mod tests {
         };
         assert_eq!(given("5"), Json::from(5));
         assert_eq!(given("10.0.0.1,fd00::1"), Json::from(vec!["10.0.0.1", "fd00::1"]));
+    }
+
+    #[test]
+    fn a_token_file_is_relative_to_the_working_directory() {
+        let given = |path: &str| Flags { token_file: Some(path.to_owned()), ..Flags::default() }.settings();
+        let here = std::env::current_dir().unwrap().join("token");
+
+        assert_eq!(given("token"), [("token-file", Json::from(here.to_str().unwrap()))]);
+        assert_eq!(given("/etc/token"), [("token-file", Json::from("/etc/token"))]);
     }
 
     #[test]

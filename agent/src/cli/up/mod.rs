@@ -37,15 +37,6 @@ const SAVED_FLAGS_FILE: &str = "/etc/muster/conf.d/50-up.toml";
 const SAVE_TOKEN: &str = "Save the token outside the cluster, because you need it to restore a backup.\n\
                           To print it: muster token show";
 
-/// Makes the path of `--token-file` absolute, because the service runs in another directory.
-pub(super) fn complete_token_path(flags: &mut muster_config::Flags) {
-    if let Some(file) = &mut flags.token_file
-        && let Ok(full) = std::path::absolute(&*file)
-    {
-        *file = full.display().to_string();
-    }
-}
-
 /// Saves the flags, installs the binary and the service, and restarts it. Returns the path of its status file.
 pub(super) fn install_and_start(ctx: &Invocation, detail: Detail) -> anyhow::Result<PathBuf> {
     require_root("muster up installs a service")?;
