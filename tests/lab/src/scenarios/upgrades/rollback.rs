@@ -55,7 +55,7 @@ fn rolls_back(ctx: &mut Context) -> Result<()> {
     reaches(ctx, &lab, &new, 400)?;
     label(server, "after")?;
 
-    run(server, "muster backup verify /root/before-upgrade.backup --token-file /root/cluster-token")?;
+    run(server, "cd /root && muster backup verify before-upgrade.backup --token-file cluster-token")?;
     for host in [agent, server] {
         uninstall(host, "--give-up-cluster")?;
         // The uninstall has deleted the settings that the lab itself needs.
