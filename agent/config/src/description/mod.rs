@@ -117,7 +117,7 @@ impl Description {
         Ok(description)
     }
 
-    /// Fails if a value is [`MASK`]. A running cluster knows the real secret, but a new one would use the mask as
+    /// Fails if a value is `MASK`. A running cluster knows the real secret, but a new one would use the mask as
     /// the secret.
     pub fn refuse_masks(&self) -> anyhow::Result<()> {
         for (name, setting) in &self.values {

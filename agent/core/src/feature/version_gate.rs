@@ -61,7 +61,7 @@ impl<F> View<'_, F> {
         None
     }
 
-    /// Whether the other live servers are all known to be older than this version. See [`are_all_older`].
+    /// Whether the other live servers are all known to be older than this version. See `are_all_older`.
     pub fn servers_predate(&self, version: Version) -> bool {
         are_all_older(version, self.other_servers().map(|claim| claim.muster_version.as_deref()))
     }
