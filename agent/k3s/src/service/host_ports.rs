@@ -42,15 +42,15 @@ impl Mapping {
         plugins.call(command, &self.attachment, &self.request).await
     }
 
-    /// Whether `portmap` itself reports missing rules. Other failures do not count, and CNI before 0.4.0 has no
-    /// `CHECK`.
+    /// Whether `portmap` itself reports missing rules. Other failures do not count, such as the signal that it
+    /// gets when Muster's service stops. CNI before 0.4.0 has no `CHECK`.
     async fn is_flushed(&self, plugins: &mut Plugins) -> bool {
         let cni_version = self.request["cniVersion"].as_str().unwrap_or_default();
         if cni_version < "0.4" {
             return false;
         }
         let Err(error) = self.call("CHECK", plugins).await else { return false };
-        matches!(error.downcast_ref(), Some(BoundedError::Status(_)))
+        matches!(error.downcast_ref(), Some(BoundedError::Status { status, .. }) if status.code().is_some())
     }
 
     async fn restore(&self, root: &Path, plugins: &mut Plugins) -> anyhow::Result<()> {

@@ -138,9 +138,9 @@ pub enum BoundedError {
     Timeout(Duration),
     #[error("it printed more than {0} bytes and was killed")]
     TooLong(usize),
-    /// The program ended with this status. The text includes the beginning of its standard error.
-    #[error("it ended with {0}")]
-    Status(String),
+    /// The program has failed, or a signal has ended it. `suffix` has the beginning of its standard error.
+    #[error("it ended with {status}{suffix}")]
+    Status { status: std::process::ExitStatus, suffix: String },
     #[error("it printed something that is no text")]
     NotText,
 }
@@ -206,7 +206,7 @@ pub async fn run_bounded(
     if !status.success() {
         let stderr = muster_core::types::brief(&String::from_utf8_lossy(&err));
         let suffix = if stderr.is_empty() { String::new() } else { format!(": {stderr}") };
-        return Err(BoundedError::Status(format!("{status}{suffix}")));
+        return Err(BoundedError::Status { status, suffix });
     }
     String::from_utf8(out).map_err(|_| BoundedError::NotText)
 }

@@ -75,6 +75,15 @@ async fn only_a_running_pod_that_has_lost_its_rules_gets_them_with_containerds_i
 }
 
 #[tokio::test]
+async fn a_check_that_a_signal_ends_is_no_flush() {
+    let machine = Machine::new("true");
+    machine.add_pod("web", "1.0.0", "7");
+    machine.put("data/cni/portmap", "#!/bin/sh\nkill -TERM $$\n");
+
+    assert!(!is_flushed(machine.root(), machine.root(), 0).await);
+}
+
+#[tokio::test]
 async fn a_pod_that_ends_meanwhile_leaves_no_rules() {
     let machine = Machine::new("rm -r proc/7");
     machine.add_pod("ending", "1.0.0", "7");
