@@ -85,7 +85,9 @@ pub(crate) fn holders_of(address: &str, net: &Net, hosts: &[Host]) -> Vec<u8> {
     let has = |host: &&Host| {
         wire::addresses(net, host.index).is_ok_and(|own| own.iter().any(|own| address.parse() == Ok(*own)))
     };
-    hosts.iter().filter(has).map(|host| host.index).collect()
+    // The hosts are read in turn, so a move between two reads shows both. Only a second read proves an overlap.
+    let found: Vec<&Host> = hosts.iter().filter(has).collect();
+    found.into_iter().filter(has).map(|host| host.index).collect()
 }
 
 pub(crate) fn holder(ctx: &Context, lab: &Lab, what: &str, seconds: u64, not: Option<&Host>) -> Result<Host> {
