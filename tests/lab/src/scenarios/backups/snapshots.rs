@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use muster_core::backup::HEARTBEAT_SILENCE;
+use muster_core::backup::{HEARTBEAT_SILENCE, made_at};
 use serde_json::Value;
 
 use crate::bucket::{BUCKET, Bucket, KEY_ID, Mood, SECRET};
@@ -54,18 +54,32 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 pub(crate) const SHELF: &str = "/var/lib/muster/backups";
 
-/// Takes a backup, and waits until `on` machines have it.
+/// Takes a backup, and waits until `on` machines have it or a later one, whose name it then returns. Only the newest
+/// backup is copied, and a scheduled one may follow at once.
 pub(crate) fn taken(ctx: &mut Context, lab: &Lab, server: &Host, on: usize) -> Result<String> {
     let began = Instant::now();
     let said: Value = serde_json::from_str(&server.shell("muster backup now --output json")?)?;
     ctx.fact_seconds("taken_seconds", began);
-    let id = said["id"].as_str().context("the backup has no name")?.to_owned();
-    let file = format!("{SHELF}/{id}.muster-backup");
-    ctx.until("others have copied it", 60, || {
-        Ok((lab.hosts.iter().filter(|host| host.path(&file).exists()).count() >= on).then_some(()))
+    let requested = said["id"].as_str().context("the backup has no name")?;
+    let requested_at = made_at(requested).context("the backup's name has no time")?;
+
+    let is_copied = |id: &String| {
+        let file = format!("{SHELF}/{id}.muster-backup");
+        lab.hosts.iter().filter(|host| host.path(&file).exists()).count() >= on
+    };
+    let id = ctx.until("others have copied it", 60, || {
+        let later = lab.hosts.iter().flat_map(list_backups).filter(|id| made_at(id) >= Some(requested_at));
+        Ok([requested.to_owned()].into_iter().chain(later).find(is_copied))
     })?;
     ctx.fact_seconds("copied_seconds", began);
     Ok(id)
+}
+
+fn list_backups(host: &Host) -> Vec<String> {
+    let files = std::fs::read_dir(host.path(SHELF)).into_iter().flatten().flatten();
+    files
+        .filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".muster-backup")?.to_owned()))
+        .collect()
 }
 
 /// A backup is taken by hand, two other machines copy it, and any machine can verify and open it.
