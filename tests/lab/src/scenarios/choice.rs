@@ -17,7 +17,7 @@ const PERIOD: u64 = 14;
 
 const PRODUCT: [&str; 3] = ["agent/", "cloud-init/", "images/"];
 /// Pages whose commands the folder `commands` types.
-const TYPED_PAGES: [&str; 4] = ["README.md", "docs/create.md", "docs/install.md", "docs/tutorial.md"];
+const TYPED_PAGES: [&str; 4] = ["README.md", "docs/create.md", "docs/tutorial.md", "docs/uninstall.md"];
 
 /// Each folder of scenarios, with the beginnings of the names of the product's files and folders that it tests.
 const COVERED: &[(&str, &[&str])] = &[

@@ -116,7 +116,7 @@ pub(crate) fn manual(ctx: &mut Context) -> Result<()> {
     ctx.fact_seconds("added_seconds", began);
     reset(ctx, host, other, &mut said)?;
 
-    let uninstall = commands("docs/install.md", "Uninstall")?;
+    let uninstall = commands("docs/uninstall.md", "Uninstall one node")?;
     ensure!(uninstall == ["muster uninstall"], "one command uninstalls: {uninstall:?}");
     // A member leaves first, also if Muster does not run.
     typed(
