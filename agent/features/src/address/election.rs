@@ -332,6 +332,11 @@ impl Election {
                 if self.state != State::Active {
                     return None;
                 }
+                // A holder that sends but does not receive would draw the clients away from its successor.
+                if self.may_be_deaf() {
+                    self.neighbours.withhold_announcements(self.now);
+                    return None;
+                }
                 self.neighbours.take_due_announcement(self.now).then_some(self.own.mac)
             }
             // A peer makes its own announcements.
@@ -351,6 +356,11 @@ impl Election {
                 has_moved.then_some(mac)
             }
         }
+    }
+
+    /// Without a router to ask, a quiet network cannot be told from a deaf link, so the link counts as working.
+    fn may_be_deaf(&self) -> bool {
+        self.conditions.has_peers && self.neighbours.knows_router() && !self.has_working_link()
     }
 
     fn vouches_for_holder(&self) -> bool {

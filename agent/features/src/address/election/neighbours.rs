@@ -79,13 +79,24 @@ impl Neighbours {
         self.router = Some(mac);
         self.rival.take_if(|rival| rival.mac == mac);
 
-        let Some(since) = self.link_in_doubt_since.take() else { return };
         // A late answer from the router means that the link was down. Another machine may have drawn the clients to
         // itself meanwhile, and died, so announce again. Wait a moment first: if that machine lives, its election
         // messages arrive in that time.
-        let was_link_down = now >= since + FAST_PROBE_INTERVAL;
-        if was_link_down {
+        if self.is_router_overdue(now) {
             self.announce_from(now + ANNOUNCEMENT_INTERVAL);
+        }
+        self.link_in_doubt_since = None;
+    }
+
+    fn is_router_overdue(&self, now: Instant) -> bool {
+        self.link_in_doubt_since.is_some_and(|since| now >= since + FAST_PROBE_INTERVAL)
+    }
+
+    /// Due announcements wait for the router's answer. Once that is overdue they are dropped, because a late answer
+    /// starts new ones.
+    pub(super) fn withhold_announcements(&mut self, now: Instant) {
+        if self.is_router_overdue(now) {
+            self.announcements_left = 0;
         }
     }
 

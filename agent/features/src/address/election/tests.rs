@@ -164,6 +164,43 @@ fn a_holder_with_a_broken_port_loses_its_clients_and_does_not_get_them_back() {
 }
 
 #[test]
+fn a_holder_that_goes_deaf_announces_nothing_when_its_hand_over_seems_to_fail() {
+    for arp in SWITCHES {
+        let switch = &mut Switch::new(arp, 2);
+        switch.machines[0].port = Port::Dead;
+        switch.run_steps(50);
+        switch.machines[0].fitness.is_staying = false;
+        switch.run_steps(10);
+        assert!(switch.election(0).is_handing_over());
+
+        switch.machines[0].port = Port::SendsOnly;
+        switch.client_target = None;
+        for _ in 0..1_000 {
+            switch.run_steps(1);
+            assert_ne!(switch.client_target, Some(0), "{arp:?}");
+        }
+        assert_eq!(switch.client_target, Some(1), "{arp:?}");
+    }
+}
+
+#[test]
+fn a_holder_that_goes_deaf_does_not_take_that_for_the_end_of_its_rival() {
+    for arp in SWITCHES {
+        let switch = &mut Switch::new(arp, 2);
+        switch.machines[1].election = None;
+        switch.run(10);
+        switch.machines[1].is_held = true;
+        switch.announce(1, 1);
+        switch.run(2);
+
+        switch.machines[0].port = Port::SendsOnly;
+        switch.run(1);
+        switch.announce(1, 1);
+        assert_eq!(switch.run(10).outage, Duration::ZERO, "{arp:?}");
+    }
+}
+
+#[test]
 fn clients_end_up_with_the_larger_side_of_a_split() {
     for port in [Port::Split, Port::OnlyArp] {
         for (lone, keeps) in [(0, 1), (1, 0)] {

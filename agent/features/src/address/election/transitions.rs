@@ -132,7 +132,7 @@ impl Election {
 
     /// Whether this machine's link works: it has received something just now, or well after the holder and the
     /// peers fell silent. If everything fell silent at once, the fault is probably here.
-    fn has_working_link(&self) -> bool {
+    pub(super) fn has_working_link(&self) -> bool {
         let Some(received_at) = self.received_at else { return false };
         let holder_left_at = self.monitor.silent_since().max(self.neighbours.rival_heard_at());
         let silent_since = holder_left_at.max(self.peers.silent_since());
