@@ -119,6 +119,7 @@ fn histories_that_went_wrong_once_end_well() {
         251_014_021_584,
         392_606_458_707,
         392_606_489_611,
+        292_221_370_343,
     ]
     .map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
     let recovery = [400_219_371_165].map(|seed| Script { kind: Kind::Recovery, ..Script::of(seed) });

@@ -194,6 +194,10 @@ impl Election {
             self.hear(event);
         }
         self.monitor.follow(self.peers.holder());
+        // Checks over a broken link say nothing about the holder's port, and must not demote it after the repair.
+        if self.peers.holder().is_some_and(|holder| !holder.advert.hears.contains(&self.own.node)) {
+            self.monitor.forget_verdict();
+        }
         let has_api = conditions.fitness.is_some_and(|fitness| fitness.has_api);
         self.neighbours.follow_partners(now, self.peers.partners().count(), has_api);
 

@@ -104,8 +104,7 @@ impl HolderMonitor {
         let node = holder.map(|peer| peer.advert.from.node);
         if self.advertised_holder != node {
             self.advertised_holder = node;
-            self.failing_since = None;
-            self.is_reached = None;
+            self.forget_verdict();
         }
         if let Some(peer) = holder {
             if self.mac != Some(peer.advert.from.mac) {
@@ -116,6 +115,11 @@ impl HolderMonitor {
             self.last_sign_of_life_at = self.last_sign_of_life_at.max(Some(peer.heard_at));
             self.last_proof_of_life_at = self.last_proof_of_life_at.max(Some(peer.heard_at));
         }
+    }
+
+    pub(super) fn forget_verdict(&mut self) {
+        self.failing_since = None;
+        self.is_reached = None;
     }
 
     pub(super) fn note_answer(&mut self, now: Instant, answer: Answer) {

@@ -357,6 +357,19 @@ fn the_address_leaves_a_port_that_filters_it() {
 }
 
 #[test]
+fn checks_that_failed_on_a_broken_link_do_not_demote_the_holder() {
+    for steps in (0..50).step_by(5) {
+        let switch = &mut Switch::new(Arp::Floods, 3);
+        switch.machines[1].port = Port::ReceivesOnly;
+        switch.run_steps(1_000 + steps);
+        switch.cut_power(2);
+        switch.run_steps(120);
+        switch.machines[1].port = Port::Works;
+        expect(switch, &[0], 0);
+    }
+}
+
+#[test]
 fn clients_find_the_holder_whenever_its_filter_is_lifted() {
     for seconds in 1..10 {
         let switch = &mut Switch::new(Arp::Floods, 3);
