@@ -17,6 +17,10 @@ fn asks_for_an_annulment(why: &Why) -> bool {
         || why.rule == Rule::AnnulmentRefused && why.next.contains("annul the cluster here, too")
 }
 
+fn vote_of(machine: &Machine) -> Option<&Certificate> {
+    machine.record.register.accepted.as_ref().map(|accepted| &*accepted.certificate)
+}
+
 impl World {
     /// Whether the chosen cluster has permanently lost its majority: more than half of its voters' disks are
     /// gone. This must never be repaired automatically.
@@ -66,10 +70,14 @@ impl World {
                 _ => false,
             })
         };
-        self.machines.iter().filter(|machine| machine.up).any(|machine| {
+        let running = || self.machines.iter().filter(|machine| machine.up);
+        running().any(|machine| {
             let record = &machine.record;
-            let votes = record.register.accepted.as_ref().map(|accepted| &accepted.certificate);
-            let named = record.certificate.as_ref().or(votes).or(record.restored.as_ref());
+            // A nominee also waits for a founder that only the others have voted for.
+            if machine.rule() == "voted-founder-silent" && vote_of(machine).is_none() {
+                return running().filter_map(vote_of).any(|named| !lives(named));
+            }
+            let named = record.certificate.as_deref().or(vote_of(machine)).or(record.restored.as_deref());
             named.is_some_and(|named| !lives(named)) && silent.contains(&machine.rule())
         })
     }
