@@ -99,6 +99,7 @@ fn histories_that_went_wrong_once_end_well() {
         92_152_618_385,
         92_152_620_639,
         92_152_623_165,
+        216_348_181_265,
     ]
     .map(|seed| Script { kind: Kind::Restoring, ..Script::of(seed) });
     let healing = [
@@ -120,6 +121,7 @@ fn histories_that_went_wrong_once_end_well() {
         392_606_458_707,
         392_606_489_611,
         292_221_370_343,
+        696_761_625_999,
     ]
     .map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
     let recovery = [400_219_371_165].map(|seed| Script { kind: Kind::Recovery, ..Script::of(seed) });

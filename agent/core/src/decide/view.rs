@@ -82,16 +82,16 @@ impl Observed {
         self.view().live_members()
     }
 
-    /// Whether a peer knows the same recovery as this machine. A peer that knows a later one counts only if
-    /// this machine has no server data to lose; otherwise the recovery rules must first decide which cluster
-    /// is right.
+    /// Whether a peer knows the same recovery as this machine. A peer that knows a later one counts only if this
+    /// machine is no server. A server must accept the recovery first, even before it has data: once it has joined
+    /// the survivor, it would take that cluster's quorum for a second cluster.
     pub(super) fn knows_current_recovery(&self, claim: &Claim) -> bool {
         let own = self.record.recovery.as_ref();
         let theirs = claim.recovery.as_ref();
         if recovery_number(own) == recovery_number(theirs) {
             return own.zip(theirs).is_none_or(|(own, theirs)| own.is_same_decision(theirs));
         }
-        recovery_number(theirs) > recovery_number(own) && !self.has_server_data_to_lose()
+        recovery_number(theirs) > recovery_number(own) && !is_server(&self.record)
     }
 
     /// Whether this machine may join through this peer. After `muster fold --into SERVER`, only that server is

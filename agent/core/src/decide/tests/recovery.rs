@@ -728,6 +728,24 @@ fn the_cluster_itself_says_whose_machine_a_voter_is() {
 }
 
 #[test]
+fn a_server_joins_the_survivor_only_after_it_has_accepted_the_recovery() {
+    let ours = settings(&[]);
+    for (role, accepted, may_join) in
+        [(Role::Server, None, false), (Role::Server, Some(recovery(1, 2)), true), (Role::Agent, None, true)]
+    {
+        let mut seen = alone(&ours);
+        record(&mut seen).certificate = Some(certificate(1));
+        record(&mut seen).data = Data::Joining { role, cluster: certificate(1).cluster_id.clone() };
+        record(&mut seen).recovery = accepted;
+        seen.k3s.server_data = Known::Absent;
+        let survivor = Claim { recovery: Some(recovery(1, 2)), ..server(2, &certificate(1), &ours) };
+        hears(&mut seen, survivor, &ours);
+
+        assert_eq!(seen.find_join_server(&certificate(1)).is_some(), may_join, "{role:?}");
+    }
+}
+
+#[test]
 fn nobody_joins_through_a_server_of_the_time_before() {
     let ours = settings(&[]);
     for (theirs, wanted) in [(None, false), (Some(recovery(1, 2)), true), (Some(recovery(2, 2)), true)] {
