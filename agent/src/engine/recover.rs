@@ -18,7 +18,7 @@ use muster_core::engine::Outcome;
 use muster_core::gossip::{PeerView, Role};
 use muster_core::k3s::step::check_data_compatibility;
 use muster_core::ledger::{Data, Record, RecoveryStep};
-use muster_core::types::{Instant, Known, LogEnd, brief, chain, lock};
+use muster_core::types::{Instant, Known, LogEnd, MemberStatus, brief, chain, lock};
 use muster_k3s::Paths;
 use muster_k3s::backup::snapshot;
 use muster_k3s::config::place;
@@ -73,7 +73,7 @@ pub(super) struct DamagedBackup {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct EtcdFiles {
     pub(super) log_end: Option<LogEnd>,
-    pub(super) is_voter: bool,
+    pub(super) status: MemberStatus,
     pub(super) revision: Option<u64>,
 }
 
@@ -196,6 +196,8 @@ impl RealWorld {
         peers: &PeerView,
     ) -> EtcdFiles {
         if !tasks::reads_etcd_log(record, k3s, peers) {
+            // The next reading may be of a new member's files.
+            self.reset.cached_etcd_files = None;
             return EtcdFiles::default();
         }
         if let Some((read_at, files)) = self.reset.cached_etcd_files
@@ -208,7 +210,9 @@ impl RealWorld {
         let logs = member.join("wal");
         let read = move || EtcdFiles {
             log_end: wal::read_log_end(&logs).assume_absent("a log without an end counts as unknown"),
-            is_voter: wal::is_voter(&logs) == Known::Yes(true),
+            status: wal::read_member_status(&logs)
+                .assume_absent("an unread log confirms neither a vote nor a removal")
+                .unwrap_or_default(),
             revision: snapshot::read_revision(&member.join("snap/db")).ok(),
         };
         let files = try_blocking(read).await.unwrap_or_default();

@@ -9,7 +9,7 @@ use muster_core::gossip::recovery_signature;
 use muster_core::gossip::{Claim, Role, Signer};
 use muster_core::ledger::{Data as Kept, Record};
 use muster_core::types::recovery::recovery_number as number_of;
-use muster_core::types::{Instant, LogEnd, NodeId, Recovery};
+use muster_core::types::{Instant, LogEnd, MemberStatus, NodeId, Recovery};
 use ring::signature::Ed25519KeyPair;
 
 use crate::control::Control;
@@ -158,12 +158,17 @@ impl World {
         Some(LogEnd { term: cluster as u64 + 1, index })
     }
 
-    /// Whether etcd's log on a machine's disk lists its member as a voter.
-    pub fn votes_by_log(&self, number: u8) -> bool {
-        let Data::Server { cluster, member } = self.machines[usize::from(number) - 1].disk.data else {
-            return false;
-        };
-        self.etcds[cluster].members.iter().any(|one| one.id == member && !one.learner)
+    /// What etcd's log on a machine's disk says about its member.
+    pub fn status_in_log(&self, number: u8) -> MemberStatus {
+        let disk = &self.machines[usize::from(number) - 1].disk;
+        let Data::Server { cluster, member } = disk.data else { return MemberStatus::Unconfirmed };
+        if disk.removed_member == Some(member) {
+            MemberStatus::Removed
+        } else if self.etcds[cluster].members.iter().any(|one| one.id == member && !one.learner) {
+            MemberStatus::Voter
+        } else {
+            MemberStatus::Unconfirmed
+        }
     }
 
     /// Changes the observations of agents that are broken on purpose.

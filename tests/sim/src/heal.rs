@@ -86,8 +86,9 @@ impl One<'_> {
             order: node.order,
         });
         if tasks::reads_etcd_log(&seen.record, &seen.k3s, &seen.peers) {
-            heal.log_end_and_vote = (self.world.log_end(number), self.world.votes_by_log(number));
-            heal.revision = heal.log_end_and_vote.0.map(|end| end.index);
+            heal.log_end = self.world.log_end(number);
+            heal.status_in_log = self.world.status_in_log(number);
+            heal.revision = heal.log_end.map(|end| end.index);
         }
         let machine = self.world.machine(number);
         machine.healer.keep(serves, (ask, names), now);

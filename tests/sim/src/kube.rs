@@ -309,6 +309,14 @@ impl World {
 
     /// Takes a member out of etcd. A scene may destroy another server at this moment.
     pub fn remove_member(&mut self, cluster: usize, id: u64) {
+        // Only a member that takes part in the cluster receives the entry that removes it.
+        if let Some(number) =
+            self.etcds[cluster].members.iter().find(|one| one.id == id).map(|one| one.number)
+            && self.member_up(number, cluster)
+            && self.quorate(number, cluster)
+        {
+            self.machine(number).disk.removed_member = Some(id);
+        }
         self.etcds[cluster].members.retain(|member| member.id != id);
         if let Some(number) = self.heals.as_mut().and_then(|heals| heals.doomed.take()) {
             self.destroy(number);

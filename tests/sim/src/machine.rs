@@ -94,6 +94,8 @@ pub struct Disk {
     pub token: Option<Token>,
     /// Its etcd has detected its removal from the cluster.
     pub tombstone: bool,
+    /// The member of etcd whose log has its own removal.
+    pub removed_member: Option<u64>,
     /// k3s starts at boot.
     pub enabled: bool,
     /// The password with which its Node was registered; `None` before registration.

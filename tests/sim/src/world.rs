@@ -217,6 +217,7 @@ impl World {
             config: None,
             token: None,
             tombstone: false,
+            removed_member: None,
             enabled: false,
             password: None,
         }

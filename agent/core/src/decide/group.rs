@@ -209,8 +209,7 @@ pub(super) fn warn_of_failure(seen: &Observed) -> Option<Why> {
 /// and keeps its data.
 pub(super) fn is_removed_with_no_server_left(seen: &Observed) -> bool {
     let goes_down_anyway = seen.heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended);
-    // etcd leaves a tombstone file on a member that was removed.
-    goes_down_anyway && seen.has_tombstone() && !seen.other_servers().any(|claim| claim.serves())
+    goes_down_anyway && seen.is_removed() && !seen.other_servers().any(|claim| claim.serves())
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ use crate::ledger::Record;
 use crate::types::version::Version;
 use crate::types::{
     AdoptionStep, CaHash, ClusterId, Hazard, Instance, InstancesSeen, Instant, Known, LogEnd, MemberSeen,
-    NodeId,
+    MemberStatus, NodeId,
 };
 
 /// The readings of one tick. [`Memory::observe`] copies most of them to [`Observed`], which describes them.
@@ -65,8 +65,9 @@ pub struct HealReadings {
     pub has_unprotected_promotion: bool,
     pub wal: Known<()>,
     pub tombstone: Known<()>,
-    /// The end of etcd's log, and whether that log lists this member as a voter. See [`super::tasks::reads_etcd_log`].
-    pub log_end_and_vote: (Option<LogEnd>, bool),
+    /// etcd's files are read only while [`super::tasks::reads_etcd_log`] says so.
+    pub log_end: Option<LogEnd>,
+    pub status_in_log: MemberStatus,
     pub revision: Option<u64>,
     pub restart: RestartSeen,
     /// `None` in the simulator, which has no workloads and sets `restart.health` itself.
@@ -317,7 +318,6 @@ impl HealReadings {
             SurveyReading { turn: self.survey.turn, ..Default::default() }
         };
         let is_member = seen.record.is_member_server();
-        let (log_end, is_voter_in_log) = self.log_end_and_vote;
 
         HealSeen {
             lease: survey.lease,
@@ -339,9 +339,10 @@ impl HealReadings {
                 instance: self.node.yes().and_then(|node| node.instance.clone()),
                 node: self.node.map(|_| ()),
                 node_identity,
-                log: if is_member { log_end } else { None },
+                log: if is_member { self.log_end } else { None },
                 revision: self.revision,
-                votes_by_log: is_voter_in_log && !is_member,
+                votes_by_log: self.status_in_log == MemberStatus::Voter && !is_member,
+                is_removed_by_log: self.status_in_log == MemberStatus::Removed && is_member,
                 wal: self.wal,
                 tombstone: self.tombstone,
             },

@@ -21,8 +21,8 @@ pub(super) fn record_redundancy(seen: &Observed, plan: &mut Plan) {
     }
 
     // Absence from a member list does not prove a removal, because the other side of a split does not list this
-    // server either. etcd's tombstone file does, because only this server's own cluster can cause it.
-    let was_removed = seen.has_tombstone() && plan.discarded_by == Some(Rule::Rejoining);
+    // server either. etcd's own files do, because only this server's own cluster can write it there.
+    let was_removed = seen.is_removed() && plan.discarded_by == Some(Rule::Rejoining);
     let others_hold_it = was_removed || plan.discarded_by.is_some_and(|rule| OTHERS_HOLD_IT.contains(&rule));
     // There may be two clusters: a recovery conflicted with this server's quorum, or unlisted servers claim to vote.
     let is_disputed = seen.record.kept_against.is_some() || !seen.heal.since.unlisted_voters.is_empty();

@@ -154,7 +154,7 @@ impl Observed {
             return None;
         }
 
-        if self.has_tombstone() {
+        if self.is_removed() {
             Some(NoVote::Removed)
         } else if self.lacks_server_data() {
             Some(NoVote::DataMissing)
@@ -165,9 +165,10 @@ impl Observed {
         }
     }
 
-    /// Whether this server's etcd has learned that it was removed.
-    pub(super) fn has_tombstone(&self) -> bool {
-        self.heal.own.tombstone.yes().is_some()
+    /// Whether this server's etcd has learned that it was removed. A k3s that hangs leaves no tombstone, so etcd's log
+    /// counts too.
+    pub(super) fn is_removed(&self) -> bool {
+        self.heal.own.tombstone.yes().is_some() || self.heal.own.is_removed_by_log
     }
 
     /// The members that the local etcd lists; empty if there is no list.

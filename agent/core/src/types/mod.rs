@@ -57,7 +57,7 @@ pub use pause::Pause;
 pub use phase::Phase;
 pub use plain::{plain, plain_with_link_targets};
 pub use queue::{PlannedOperation, QueueEntry, QueueState};
-pub use recovery::{LogEnd, Recovery};
+pub use recovery::{LogEnd, MemberStatus, Recovery};
 pub use rule::{Limit, ResolvedBy, Rule, SECTIONS, Section, Severity};
 pub use secret::Secret;
 pub use sha256::Sha256;

@@ -74,3 +74,13 @@ impl std::fmt::Display for LogEnd {
         write!(f, "entry {} of term {}", self.index, self.term)
     }
 }
+
+/// What the committed entries in etcd's log say about the member that wrote it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum MemberStatus {
+    /// It is a learner, or the log shows neither a vote nor a removal.
+    #[default]
+    Unconfirmed,
+    Voter,
+    Removed,
+}

@@ -103,7 +103,7 @@ fn the_log_of_etcd_is_read_only_without_a_vote_and_at_most_every_ten_seconds() {
         let stopped = K3sSeen { voter: Known::Absent, ..seen.k3s.clone() };
         let mut has_voted = async |k3s: &K3sSeen, age: Duration| {
             let files = real.read_etcd_log(seen.now + age, &seen.record, k3s, &seen.peers).await;
-            files.is_voter && files.log_end.is_some()
+            files.status == MemberStatus::Voter && files.log_end.is_some()
         };
         assert!(!has_voted(&seen.k3s, Duration::ZERO).await);
         assert!(has_voted(&stopped, Duration::ZERO).await);
@@ -111,6 +111,23 @@ fn the_log_of_etcd_is_read_only_without_a_vote_and_at_most_every_ten_seconds() {
         fs::remove(&wal).unwrap();
         assert!(has_voted(&stopped, LOG_INTERVAL - SECOND).await);
         assert!(!has_voted(&stopped, LOG_INTERVAL).await);
+    });
+}
+
+#[test]
+fn a_server_that_has_voted_again_forgets_the_removal_of_its_old_member() {
+    with_engine(async |real, seen| {
+        let wal = real.k3s.paths.data_dir.join(WAL);
+        let stopped = K3sSeen { voter: Known::Absent, ..seen.k3s.clone() };
+        let mut status =
+            async |k3s: &K3sSeen| real.read_etcd_log(seen.now, &seen.record, k3s, &seen.peers).await.status;
+
+        put_file(&wal, include_bytes!("../../../k3s/src/data/reset/removed.wal"));
+        assert_eq!(status(&stopped).await, MemberStatus::Removed);
+
+        put_file(&wal, include_bytes!("../../../k3s/src/data/reset/voter.wal"));
+        status(&seen.k3s).await;
+        assert_eq!(status(&stopped).await, MemberStatus::Voter);
     });
 }
 

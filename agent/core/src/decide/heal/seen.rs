@@ -236,6 +236,8 @@ pub struct OwnSeen {
     pub revision: Option<u64>,
     /// Whether etcd's log lists this member as a voter. Read only while this machine joins and no server answers.
     pub votes_by_log: bool,
+    /// Whether etcd's log has this member's committed removal. Read along with the end of the log.
+    pub is_removed_by_log: bool,
     pub wal: Known<()>,
     /// The tombstone that etcd leaves when the cluster has removed this member.
     pub tombstone: Known<()>,

@@ -1,5 +1,5 @@
 //! How a server finds out that etcd has removed its member, and when it then discards its data and rejoins.
-//! The local signs of a removal are a message in k3s's log, etcd's tombstone file, and a long time without a vote.
+//! The local signs of a removal are a message in k3s's log, etcd's tombstone or log, and a long time without a vote.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -63,8 +63,8 @@ pub(in crate::decide) fn handle_removal(case: &Case<'_>) -> Option<RuleResult> {
         &notice.detail
     } else if has_new_address {
         "its address has changed since it joined etcd"
-    } else if seen.has_tombstone() {
-        "its etcd left a tombstone"
+    } else if seen.is_removed() {
+        "its etcd has recorded its removal"
     } else if seen.is_voteless() && has_member_list {
         // The missing vote alone is a weak sign, so it counts only once `ask_members_if_voteless` has got a list.
         "its etcd runs, but is not a voting member"
@@ -73,7 +73,7 @@ pub(in crate::decide) fn handle_removal(case: &Case<'_>) -> Option<RuleResult> {
     };
 
     let Some(server) = working_server else { return RuleResult::plan(wait_for_server(seen, symptom)) };
-    let has_other_sign = has_new_address || seen.has_tombstone() || seen.is_voteless();
+    let has_other_sign = has_new_address || seen.is_removed() || seen.is_voteless();
     judge_by_list(case, server, symptom, has_other_sign).map(RuleResult::Plan)
 }
 
@@ -83,9 +83,9 @@ fn wait_for_server(seen: &Observed, symptom: &str) -> Plan {
         advise_on_servers(seen).unwrap_or("continues when one answers: its member list decides".into());
     let mut plan = waits(Phase::Degraded, Why::new(Rule::RemovalUnverified, detail, next), WAITING_TICK);
 
-    // A lost quorum would explain why no server works, so report it first. But a server with a tombstone was
-    // removed, and cannot judge the quorum, because its list of voters is old.
-    if !seen.has_tombstone()
+    // A lost quorum would explain why no server works, so report it first. But a removed server
+    // cannot judge the quorum, because its list of voters is old.
+    if !seen.is_removed()
         && let Some(why) = quorum_lost(seen)
     {
         plan.why.insert(0, why);
@@ -96,7 +96,7 @@ fn wait_for_server(seen: &Observed, symptom: &str) -> Plan {
 /// Advises which server to start. Servers that power off together shrink etcd to one member, and only that one can
 /// bring the cluster back.
 fn advise_on_servers(seen: &Observed) -> Option<String> {
-    if !seen.has_tombstone() || seen.other_servers().any(Claim::could_vote) {
+    if !seen.is_removed() || seen.other_servers().any(Claim::could_vote) {
         return None;
     }
 

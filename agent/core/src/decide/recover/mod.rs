@@ -321,15 +321,14 @@ fn begin_recovery(mut next: Record, recovery: Recovery, detail: String) -> Plan 
     commits(Phase::Degraded, Why::new(Rule::Recovering, detail, then), next)
 }
 
-/// A `Witness` has the facts about one machine that show whether the quorum is lost. etcd leaves a tombstone on a
-/// server that was removed.
+/// A `Witness` has the facts about one machine that show whether the quorum is lost.
 fn own_witness(seen: &Observed) -> Witness {
     Witness {
         name: seen.node.name.clone(),
         address: seen.node.address,
         live: true,
-        could_vote: !seen.has_tombstone(),
-        never_votes_again: seen.has_tombstone() || super::damage::describe_etcd_damage(seen).is_some(),
+        could_vote: !seen.is_removed(),
+        never_votes_again: seen.is_removed() || super::damage::describe_etcd_damage(seen).is_some(),
         is_damaged: false,
         votes: seen.k3s.votes(),
         log_end: seen.heal.own.log,

@@ -96,6 +96,7 @@ fn a_request_is_carried_out_only_while_the_quorum_is_lost() {
         }),
         ("recovery-refused", false, |seen, _| record(seen).data = member(Role::Agent)),
         ("recovery-refused", false, |seen, _| heal_of(seen).own.tombstone = Known::Yes(())),
+        ("recovery-refused", false, |seen, _| heal_of(seen).own.is_removed_by_log = true),
         // A server that etcd has removed does not count towards a majority, and need not be destroyed.
         ("recovering", true, |seen, ours| {
             hears(
@@ -1120,10 +1121,11 @@ fn a_reset_that_never_makes_a_cluster_of_one_waits_for_a_person() {
 fn a_server_that_cannot_vote_says_so_and_the_last_member_reports_the_lost_quorum() {
     let ours = settings(&[]);
     type Change = fn(&mut Observed);
-    let cases: [(Change, Option<&str>); 5] = [
+    let cases: [(Change, Option<&str>); 6] = [
         (|_| {}, None),
         (|seen| seen.node.address = address(9), Some("which is at 10.0.0.9 now")),
         (|seen| heal_of(seen).own.tombstone = Known::Yes(()), Some("which etcd has removed")),
+        (|seen| heal_of(seen).own.is_removed_by_log = true, Some("which etcd has removed")),
         (|seen| seen.k3s.server_data = Known::Absent, Some("whose data is not on its disk")),
         (
             |seen| {

@@ -1,5 +1,5 @@
 //! Reads etcd's write-ahead log directly from disk, for when etcd has no quorum or does not run. It finds the last
-//! entry, gaps in the log, and whether the member that wrote the log is a voter. It also checks `.snap` files.
+//! entry, gaps in the log, and the status of the member that wrote the log. It also checks `.snap` files.
 //!
 //! The files consist of frames, each an eight-byte length and a record, with zeros after the last one. Each
 //! record has the checksum of everything so far. An incomplete record was never acknowledged, and etcd cuts
@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::{BufReader, ErrorKind, Read};
 use std::path::Path;
 
-use muster_core::types::{Known, LogEnd, try_yes};
+use muster_core::types::{Known, LogEnd, MemberStatus, try_yes};
 use muster_sys::edge::fs;
 use muster_sys::edge::protobuf::{Field, take_field};
 
@@ -21,9 +21,10 @@ const ENTRY: u64 = 2;
 const STATE: u64 = 3;
 const CHECKSUM: u64 = 4;
 const SNAPSHOT: u64 = 5;
-/// Raft's entry type for a membership change, and two kinds of that change.
+/// Raft's entry type for a membership change, and three kinds of that change.
 const MEMBERSHIP_CHANGE: u64 = 1;
 const VOTER_ADDED: u64 = 0;
+const MEMBER_REMOVED: u64 = 1;
 const ADDRESS_UPDATED: u64 = 2;
 
 /// A record of the log, with the fields that are needed here.
@@ -158,14 +159,14 @@ fn last_entry_of_file(file: impl Read) -> std::io::Result<Option<LogEnd>> {
     Ok(end)
 }
 
-/// Whether the member that wrote this log is a voter, according to the entries that it knows are committed.
-/// etcd's reset needs a voter: with a learner's log it fails with "removed all voters".
-pub fn is_voter(directory: &Path) -> Known<bool> {
-    // The names are not needed here. This keeps a missing directory `Absent`, instead of "not a voter".
+/// The status of the member that wrote this log, according to the entries that it knows are committed. etcd's reset
+/// needs a voter: with the log of a learner or a removed member, it fails with "removed all voters".
+pub fn read_member_status(directory: &Path) -> Known<MemberStatus> {
+    // The names are not needed here. This keeps a missing directory `Absent`, instead of `Unconfirmed`.
     try_yes!(list_wal_files(directory));
     let mut membership = Membership::default();
     let read = for_each_record_in_log(directory, |record| membership.apply(record));
-    Known::of_result(directory.display().to_string(), read.map(|()| membership.is_voter()))
+    Known::of_result(directory.display().to_string(), read.map(|()| membership.status()))
 }
 
 /// The membership of the member that wrote a log.
@@ -173,8 +174,8 @@ pub fn is_voter(directory: &Path) -> Known<bool> {
 struct Membership {
     member_id: u64,
     commit_index: u64,
-    /// (index, is a voter from then on) for each entry that changed this member's status.
-    changes: Vec<(u64, bool)>,
+    /// (index, status from then on) for each entry that changed this member's status.
+    changes: Vec<(u64, MemberStatus)>,
 }
 
 impl Membership {
@@ -184,7 +185,9 @@ impl Membership {
             Record::HardState { commit_index } => self.commit_index = commit_index,
             Record::Snapshot { index, conf_state, .. } if index > 0 => {
                 self.commit_index = self.commit_index.max(index);
-                self.changes = vec![(index, list_voter_ids(conf_state).contains(&self.member_id))];
+                let votes = list_voter_ids(conf_state).contains(&self.member_id);
+                let status = if votes { MemberStatus::Voter } else { MemberStatus::Unconfirmed };
+                self.changes = vec![(index, status)];
             }
             // A new log begins with an empty snapshot record at index 0.
             Record::Snapshot { .. } => {}
@@ -196,14 +199,20 @@ impl Membership {
                     && change.member_id == self.member_id
                     && change.kind != ADDRESS_UPDATED
                 {
-                    self.changes.push((index, change.kind == VOTER_ADDED));
+                    let status = match change.kind {
+                        VOTER_ADDED => MemberStatus::Voter,
+                        MEMBER_REMOVED => MemberStatus::Removed,
+                        _ => MemberStatus::Unconfirmed,
+                    };
+                    self.changes.push((index, status));
                 }
             }
         }
     }
 
-    fn is_voter(&self) -> bool {
-        self.changes.iter().rev().find(|(at, _)| *at <= self.commit_index).is_some_and(|(_, votes)| *votes)
+    fn status(&self) -> MemberStatus {
+        let last_committed = self.changes.iter().rev().find(|(at, _)| *at <= self.commit_index);
+        last_committed.map(|(_, status)| *status).unwrap_or_default()
     }
 }
 
@@ -323,6 +332,14 @@ mod tests {
     /// The log of a member that joined a cluster of etcd 3.4: as a learner, and right after its promotion.
     const LEARNER: &[u8] = include_bytes!("learner.wal");
     const VOTER: &[u8] = include_bytes!("voter.wal");
+    /// The log of a member of etcd 3.4 that was removed while it ran.
+    const REMOVED: &[u8] = include_bytes!("removed.wal");
+
+    fn status(bytes: &[u8]) -> MemberStatus {
+        let mut membership = Membership::default();
+        for_each_record(bytes, |record| membership.apply(record)).unwrap();
+        membership.status()
+    }
 
     fn ends(bytes: &[u8]) -> Option<LogEnd> {
         last_entry_of_file(bytes).unwrap()
@@ -353,34 +370,37 @@ mod tests {
     /// `etcd --force-new-cluster` restores the second one with its data, and panics on the first one.
     #[test]
     fn a_log_tells_whether_its_member_votes() {
-        let votes = |bytes: &[u8]| {
-            let mut membership = Membership::default();
-            for_each_record(bytes, |record| membership.apply(record)).unwrap();
-            membership.is_voter()
-        };
-        assert!(!votes(LEARNER) && votes(VOTER));
+        let votes = |bytes: &[u8]| status(bytes) == MemberStatus::Voter;
+        assert_eq!((status(LEARNER), status(VOTER)), (MemberStatus::Unconfirmed, MemberStatus::Voter));
         // Only its last record shows that the promotion is committed.
         assert!((0..VOTER.len()).all(|cut| !votes(&VOTER[..cut])));
         // The leader's snapshot counts: field 1 of its state has the voters.
         let mut membership = Membership { member_id: 7, ..Membership::default() };
         membership.apply(Record::decode(SNAPSHOT, &[8, 40, 16, 3, 26, 6, 8, 5, 8, 7, 16, 9]).unwrap());
-        assert!(membership.is_voter());
+        assert_eq!(membership.status(), MemberStatus::Voter);
         membership.apply(Record::decode(SNAPSHOT, &[8, 41, 16, 3, 26, 4, 8, 5, 16, 7]).unwrap());
-        assert!(!membership.is_voter(), "a learner is listed behind them");
+        assert_eq!(membership.status(), MemberStatus::Unconfirmed, "a learner is listed behind them");
+    }
+
+    /// `etcd --force-new-cluster` panics on this log.
+    #[test]
+    fn a_removal_counts_once_it_is_committed() {
+        assert_eq!(status(REMOVED), MemberStatus::Removed);
+        assert_eq!(status(&REMOVED[..REMOVED.len() - 1]), MemberStatus::Voter);
     }
 
     #[test]
     fn a_new_file_without_entries_leaves_the_word_to_the_one_before() {
         let directory = tempfile::tempdir().unwrap();
         let missing = directory.path().join("wal");
-        assert_eq!((read_log_end(&missing), is_voter(&missing)), (Known::Absent, Known::Absent));
+        assert_eq!((read_log_end(&missing), read_member_status(&missing)), (Known::Absent, Known::Absent));
         assert!(read_log_end(directory.path()).is_unknown());
         let put =
             |name: &str, bytes: &[u8]| fs::write_atomic(&directory.path().join(name), bytes, 0o600).unwrap();
         put("0000000000000000-0000000000000000.wal", ENTRIES);
         put("0000000000000001-0000000000000007.wal", &[0; 64]);
         put("1.tmp", b"preallocated");
-        assert_eq!(is_voter(directory.path()), Known::Yes(false));
+        assert_eq!(read_member_status(directory.path()), Known::Yes(MemberStatus::Unconfirmed));
         assert_eq!(read_log_end(directory.path()), Known::Yes(LogEnd { term: 3, index: 5 }));
     }
 }
