@@ -123,6 +123,7 @@ fn histories_that_went_wrong_once_end_well() {
         292_221_370_343,
         696_761_625_999,
         935_446_070_043,
+        838_646_190_539,
     ]
     .map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
     let recovery = [400_219_371_165].map(|seed| Script { kind: Kind::Recovery, ..Script::of(seed) });

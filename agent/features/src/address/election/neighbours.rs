@@ -52,6 +52,8 @@ pub(super) struct Neighbours {
     link_in_doubt_since: Option<Instant>,
     next_announcement: Instant,
     announcements_left: u32,
+    /// Whether the link has come back, and no announcement has been sent since.
+    owes_announcement: bool,
     partner_count: usize,
     /// Whether connections to the floating address arrive at this machine.
     is_reached: bool,
@@ -84,6 +86,7 @@ impl Neighbours {
         // messages arrive in that time.
         if self.is_router_overdue(now) {
             self.announce_from(now + ANNOUNCEMENT_INTERVAL);
+            self.owes_announcement = true;
         }
         self.link_in_doubt_since = None;
     }
@@ -180,7 +183,8 @@ impl Neighbours {
         let previous_count = std::mem::replace(&mut self.partner_count, partner_count);
         if partner_count < previous_count {
             self.reminder_at = Some(now + REMINDER_DELAY);
-            self.announcements_left = 0;
+            // After a hang, the lost partner may be the one that drew the clients away and died.
+            self.announcements_left = u32::from(self.owes_announcement);
         }
         // A machine without partners may be the one that is cut off, so it leaves the clients to the others.
         if partner_count == 0 {
@@ -216,6 +220,7 @@ impl Neighbours {
         }
         self.next_announcement = now + ANNOUNCEMENT_INTERVAL;
         self.announcements_left -= 1;
+        self.owes_announcement = false;
 
         if self.announcements_left == 0 {
             self.probe_at(self.next_announcement);

@@ -318,6 +318,21 @@ fn a_holder_that_was_away_gets_its_clients_back_from_a_successor_that_has_died()
     }
 }
 
+/// Adverts that were queued during a hang make dead machines look like partners for a moment.
+#[test]
+fn the_loss_of_a_partner_cancels_announcements_but_not_the_first_after_a_hang() {
+    let at = |ms| Instant::ZERO + Duration::from_millis(ms);
+    let mut neighbours = Neighbours::new(at(0));
+    neighbours.follow_partners(at(5_000), 1, true);
+    neighbours.note_router(at(5_000), identity(9).mac);
+    neighbours.follow_partners(at(5_500), 0, true);
+    assert!(neighbours.take_due_announcement(at(6_000)));
+
+    neighbours.follow_partners(at(7_000), 1, true);
+    neighbours.follow_partners(at(7_500), 0, true);
+    assert!(!neighbours.take_due_announcement(at(9_000)));
+}
+
 #[test]
 fn a_machine_whose_link_fails_just_after_the_holder_does_not_keep_the_clients() {
     for steps in (0..160).step_by(10) {
