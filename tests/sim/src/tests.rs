@@ -124,6 +124,7 @@ fn histories_that_went_wrong_once_end_well() {
         696_761_625_999,
         935_446_070_043,
         838_646_190_539,
+        708_478_467_291,
     ]
     .map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
     let recovery = [400_219_371_165].map(|seed| Script { kind: Kind::Recovery, ..Script::of(seed) });

@@ -154,15 +154,15 @@ pub fn judge_conditions(seen: View<'_, Address>, settings: &Settings) -> Conditi
     }
 }
 
-/// Whether `mac` may belong to a cluster member. While an unreachable server's MAC address is unknown, as after a
-/// restart of Muster, any address may be that server's.
+/// Whether `mac` may belong to a cluster member. While a server's MAC address is unknown, any address may be that
+/// server's. It is unknown for one that has been unreachable since Muster started, and for one that left the election.
 fn may_be_member(seen: View<'_, Address>, mac: MacAddress) -> bool {
     if seen.heard().any(|claim| claim.traffic.mac == Some(mac)) {
         return true;
     }
     let has_known_mac =
         |node: IpAddr| seen.heard().any(|claim| claim.address == node && claim.traffic.mac.is_some());
-    list_silent_voters(seen).any(|node| !has_known_mac(node))
+    list_other_voters(seen).any(|node| !has_known_mac(node))
 }
 
 fn list_silent_voters(seen: View<'_, Address>) -> impl Iterator<Item = IpAddr> {

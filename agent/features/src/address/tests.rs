@@ -113,6 +113,9 @@ fn a_card_is_a_strangers_only_if_no_server_may_have_it() {
     record(&mut seen).voters.insert(other.name.clone(), other.address);
     assert!(may_be_member(view_of(&seen), [9; 6]), "the silent server's card is unknown");
 
+    hears(&mut seen, server(3, &certified(&ours).1, &ours), &ours);
+    assert!(may_be_member(view_of(&seen), [9; 6]), "a server outside the election names no card");
+
     hears(&mut seen, other, &ours);
     assert!(may_be_member(view_of(&seen), [2; 6]));
     assert!(!may_be_member(view_of(&seen), [9; 6]));
