@@ -9,7 +9,7 @@ Runs the tests, from a clean clone to one line: `N passed, N failed, N skipped`.
 and, for the lab, its scenarios one by one. Each stage's whole output is in target/test-logs.
 The exit code is 0 when nothing failed, 1 when something did, 2 when it could not begin.
 
-  tests/run                      under 15 minutes on two cores; the lab needs root
+  tests/run                      about 15 minutes on two cores; the lab needs root
   tests/run --ci                 with the stages marked `ci`. This is .ci/run
   tests/run --only test,docs     these stages alone
   tests/run --skip lab           all but these
