@@ -158,7 +158,7 @@ impl World {
         Some(LogEnd { term: cluster as u64 + 1, index })
     }
 
-    /// What etcd's log on a machine's disk says about its member.
+    /// The status of a machine's etcd member, according to the log on its disk.
     pub fn status_in_log(&self, number: u8) -> MemberStatus {
         let disk = &self.machines[usize::from(number) - 1].disk;
         let Data::Server { cluster, member } = disk.data else { return MemberStatus::Unconfirmed };

@@ -75,7 +75,7 @@ impl std::fmt::Display for LogEnd {
     }
 }
 
-/// What the committed entries in etcd's log say about the member that wrote it.
+/// The status of an etcd member, according to the committed entries in its own log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum MemberStatus {
     /// It is a learner, or the log shows neither a vote nor a removal.
