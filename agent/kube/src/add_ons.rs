@@ -1,5 +1,5 @@
 //! Makes k3s's add-ons CoreDNS and Traefik highly available, with a second pod and a disruption budget each. This
-//! module reads their objects, and performs the steps that `muster_features::add_ons` decides on.
+//! module reads their objects, and performs the steps that `muster_policies::add_ons` decides on.
 //!
 //! k3s applies its manifests again at every start, as a three-way patch. So Muster can patch the fields that the
 //! manifest of CoreDNS leaves out, such as `replicas`. Helm would reset a patch of Traefik's Deployment, so Muster
@@ -11,7 +11,7 @@ mod traefik;
 use muster_core::k3s::step::Release;
 use muster_core::types::labels::FAST_FAILOVER;
 use muster_core::types::url_encoded;
-use muster_features::add_ons::{
+use muster_policies::add_ons::{
     AddOn, AddOnPod, AddOnSeen, AddOnStep, Author, ClusterSeen, MARK, NEW_CLUSTER_AGE, REPLICAS,
 };
 use muster_sys::edge::clock;

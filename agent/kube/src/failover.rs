@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use futures_util::{StreamExt as _, stream};
 use muster_core::types::labels::FAST_FAILOVER;
 use muster_core::types::{CollectMap, Known, NodeReady, url_encoded};
-use muster_features::failover::{
+use muster_policies::failover::{
     Backends, EndpointSeen, MachineSeen, Marks, Origin, PodSeen, ServiceKind, SliceSeen,
 };
 use muster_sys::edge::clock;

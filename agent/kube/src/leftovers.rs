@@ -3,7 +3,7 @@
 
 use muster_core::types::labels::POD_TEST;
 use muster_core::types::url_encoded;
-use muster_features::leftovers::{Leftover, LeftoverKind};
+use muster_policies::leftovers::{Leftover, LeftoverKind};
 use muster_sys::edge::http::{HttpError, HttpResponse, WriteMode};
 use serde_json::json;
 

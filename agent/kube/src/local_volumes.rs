@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use anyhow::Context;
 use muster_core::types::labels::{EXPENDABLE, INSTANCE, LOCAL_CLAIMS};
 use muster_core::types::{CollectMap, Instance, Known, NodeReady, brief};
-use muster_features::local_volumes::{ClaimList, LocalClaim, REPLACEMENT};
+use muster_policies::local_volumes::{ClaimList, LocalClaim, REPLACEMENT};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::WriteMode;
 use serde::Deserialize;

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use muster_core::types::labels::POD_TEST;
 use muster_core::types::url_encoded;
-use muster_features::pod_tests::network::{Policies, Target};
+use muster_policies::pod_tests::network::{Policies, Target};
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use muster_core::types::labels::{CORDONED, POD_TEST};
 use muster_core::types::{chain, url_encoded};
-use muster_features::pod_tests::{Assignment, Part, PodAnswer};
+use muster_policies::pod_tests::{Assignment, Part, PodAnswer};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};

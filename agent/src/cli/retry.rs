@@ -8,8 +8,8 @@ use muster_client::cli::context::{Invocation, require_root};
 use muster_client::cli::order::reserve_stdout;
 use muster_client::cli::terminal::screen;
 use muster_core::order::{OrderId, OrderKind, Receipt, Step};
-use muster_features::reboots::explain_daily_limit;
 use muster_k3s::config::last_good;
+use muster_policies::reboots::explain_daily_limit;
 use muster_sys::edge::{clock, fs};
 
 use crate::engine::state_files::REPAIRS;

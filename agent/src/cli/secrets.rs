@@ -14,7 +14,6 @@ use muster_core::k3s::K3sRole;
 use muster_core::order::check::own;
 use muster_core::order::rollout::read_key_rotation;
 use muster_core::types::{KeyState, Known};
-use muster_features::secrets_key::KeysRequest;
 use muster_k3s::config::spec::Passwords;
 use muster_k3s::etcd::EtcdReader;
 use muster_k3s::secrets::encryption::{self, EncryptionApi};
@@ -22,6 +21,7 @@ use muster_k3s::secrets::key_file;
 use muster_k3s::secrets::key_repair::{API_SERVER_PORT, KeyRepair, Repaired};
 use muster_k3s::{Paths, loopback};
 use muster_kube::KubeApi;
+use muster_policies::secrets_key::KeysRequest;
 use muster_sys::edge::fs;
 use muster_sys::edge::http::Http;
 

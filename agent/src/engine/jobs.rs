@@ -47,7 +47,7 @@ impl StepJobs {
 mod tests {
     use std::time::Duration;
 
-    use muster_features::stranded_pods::RestartPods;
+    use muster_policies::stranded_pods::RestartPods;
 
     use super::*;
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
-use muster_features::admin_binding::{AdminBinding, BindingStep, BoundSubject, is_managed_here};
 use muster_kube::KubeReader;
+use muster_policies::admin_binding::{AdminBinding, BindingStep, BoundSubject, is_managed_here};
 
 use crate::engine::client::Reader;
 use crate::engine::context::{Context, Controls};

@@ -7,7 +7,7 @@ use muster_core::decide::group::{Consent, GroupFailure, HOOK_PERMISSIONS};
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_discovery::cloud::Cloud;
-use muster_features::consent::{Consents, GiveConsent};
+use muster_policies::consent::{Consents, GiveConsent};
 
 use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Tick};

@@ -8,10 +8,10 @@ use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::status::{KindSize, Status};
 use muster_core::types::{Instant, Known, brief, mebibytes};
-use muster_features::etcd_space::{Alarm, EtcdSpace, SpaceStep, Usage, is_enabled, is_watched};
 use muster_host::disk_free;
 use muster_k3s::backup::sizes::find_largest_kinds;
 use muster_k3s::vitals::etcd_metrics;
+use muster_policies::etcd_space::{Alarm, EtcdSpace, SpaceStep, Usage, is_enabled, is_watched};
 use muster_sys::edge::clock;
 use muster_sys::edge::task::try_blocking;
 

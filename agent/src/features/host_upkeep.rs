@@ -8,12 +8,12 @@ use anyhow::Context as _;
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
-use muster_features::host_upkeep::{CorrectHost, HostUpkeep, checks_for_drift};
 use muster_host::{
     HostRequirements, LocalMachine, Tree, UPKEEP_INTERVAL, Upkeep, UpkeepCheck, list_drifted_rows, repair,
 };
 use muster_k3s::Paths;
 use muster_k3s::service::host_ports;
+use muster_policies::host_upkeep::{CorrectHost, HostUpkeep, checks_for_drift};
 use muster_sys::edge::clock;
 
 use crate::engine::context::{Context, Controls};

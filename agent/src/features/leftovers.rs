@@ -6,7 +6,7 @@ use std::time::Duration;
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
-use muster_features::leftovers::{Leftover, Leftovers};
+use muster_policies::leftovers::{Leftover, Leftovers};
 
 use crate::engine::client::Reader;
 use crate::engine::context::{Context, Controls};

@@ -10,8 +10,8 @@ use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::types::labels::LOCAL_CLAIMS;
 use muster_core::types::{Known, chain};
-use muster_features::local_volumes::{self, ClaimList, LocalVolumes, VolumeStep};
 use muster_kube::local_volumes::read_recorded_claims;
+use muster_policies::local_volumes::{self, ClaimList, LocalVolumes, VolumeStep};
 use tokio::sync::watch;
 use tokio::time::timeout;
 

@@ -1,5 +1,5 @@
 //! The drivers, which do the I/O of Muster's features. Each module reads the facts for, and performs the steps of,
-//! the pure feature with the same name in `muster-features`. No driver imports another.
+//! the pure feature with the same name in `muster-policies`. No driver imports another.
 
 mod add_ons;
 pub(crate) mod address;
@@ -28,7 +28,7 @@ mod token;
 use crate::engine::DriverList;
 
 pub fn list() -> DriverList {
-    DriverList::new(muster_features::list())
+    DriverList::new(muster_policies::list())
         .with::<revisions::RevisionDriver>()
         .with::<k3s_upgrade::UpgradeDriver>()
         .with::<secrets_key::KeysDriver>()

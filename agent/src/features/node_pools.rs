@@ -9,9 +9,9 @@ use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::types::CollectMap;
-use muster_features::node_pools::{NodePools, UpdateNodes, may_remove};
 use muster_kube::pools::{NodeUpdate, list_differences, list_weakened};
 use muster_kube::{KubeError, NodeInfo};
+use muster_policies::node_pools::{NodePools, UpdateNodes, may_remove};
 use tokio::sync::watch;
 
 use crate::engine::client::Reader;

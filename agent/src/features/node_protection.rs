@@ -5,7 +5,7 @@ use std::time::Duration;
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
-use muster_features::node_protection::{NodeProtection, Protect, keeps_policy};
+use muster_policies::node_protection::{NodeProtection, Protect, keeps_policy};
 
 use crate::engine::client::Reader;
 use crate::engine::context::{Context, Controls};

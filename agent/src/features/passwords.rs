@@ -8,9 +8,9 @@ use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::types::Instant;
-use muster_features::passwords::{PasswordStep, Passwords, PasswordsSeen, choose_password_for_files};
 use muster_k3s::config::spec;
 use muster_k3s::etcd::bootstrap;
+use muster_policies::passwords::{PasswordStep, Passwords, PasswordsSeen, choose_password_for_files};
 use muster_sys::edge::clock;
 
 use crate::engine::client::Reader;

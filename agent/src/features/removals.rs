@@ -9,8 +9,8 @@ use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::identity::removals::Removals;
 use muster_core::types::{CaHash, Known};
-use muster_features::removals::{RemovalStep, RemovedMachines, list_refused, merge_removals};
 use muster_kube::removals::ListedRemovals;
+use muster_policies::removals::{RemovalStep, RemovedMachines, list_refused, merge_removals};
 use muster_sys::edge::fs::state::{AnyStateFile, StateFile};
 use serde::{Deserialize, Serialize};
 

@@ -24,14 +24,14 @@ use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
 use muster_core::status::Status;
 use muster_core::types::{Instant, Known, Rule, Why, brief};
-use muster_features::revisions::receipt::{Machine, Overview};
-use muster_features::revisions::{
-    Applied, ClusterSettings, RevisionKeeper, RevisionStep, RevisionStore, progress, rollout,
-};
 use muster_k3s::Paths;
 use muster_k3s::config::{cluster_files, own};
 use muster_k3s::settings::load;
 use muster_k3s::source_check::find_image_release;
+use muster_policies::revisions::receipt::{Machine, Overview};
+use muster_policies::revisions::{
+    Applied, ClusterSettings, RevisionKeeper, RevisionStep, RevisionStore, progress, rollout,
+};
 use muster_sys::edge::fs::state::{AnyStateFile, LEARNED_AGAIN, StateFile};
 use muster_sys::edge::{clock, fs};
 

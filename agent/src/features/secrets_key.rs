@@ -5,11 +5,11 @@ use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::types::{Instant, KeyStep};
-use muster_features::secrets_key::{KeysRequest, KeysSeen, KeysStep, SecretsKey};
 use muster_k3s::config::started::Started;
 use muster_k3s::loopback;
 use muster_k3s::secrets::encryption::{self, EncryptionApi};
 use muster_k3s::secrets::key_file;
+use muster_policies::secrets_key::{KeysRequest, KeysSeen, KeysStep, SecretsKey};
 use muster_sys::edge::fs::state::StateFile;
 
 use crate::engine::context::{Context, Controls};

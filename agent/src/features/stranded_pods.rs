@@ -8,8 +8,8 @@ use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::types::Unread;
-use muster_features::stranded_pods::{RestartPods, StrandedPods};
 use muster_k3s::service::stranded_pods::{find_sandboxes, restart_all};
+use muster_policies::stranded_pods::{RestartPods, StrandedPods};
 
 use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Tick};

@@ -24,7 +24,7 @@ fn forbid(path: &str, words: &[&str]) {
 
 #[test]
 fn every_feature_has_one_driver() {
-    assert_eq!(Vec::from_iter(super::list().names()), Vec::from_iter(muster_features::list().names()));
+    assert_eq!(Vec::from_iter(super::list().names()), Vec::from_iter(muster_policies::list().names()));
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn no_driver_keeps_a_job_of_its_own() {
 fn a_feature_gives_only_its_own_part_of_the_claim() {
     for file in sources() {
         let path = file.to_string_lossy();
-        let Some((_, inside)) = path.split_once("agent/features/src/") else { continue };
+        let Some((_, inside)) = path.split_once("agent/policies/src/") else { continue };
         let own = inside.split('/').next().unwrap().replace('_', "");
         for named in std::fs::read_to_string(&file).unwrap().split("ClaimPart::").skip(1) {
             assert!(named.to_lowercase().starts_with(&own), "{path}");
@@ -61,8 +61,8 @@ fn a_feature_gives_only_its_own_part_of_the_claim() {
 
 #[test]
 fn the_engine_imports_no_feature() {
-    forbid("agent/src/engine/", &["muster_features", "crate::features"]);
-    forbid("agent/src/balance/", &["muster_features", "crate::features"]);
+    forbid("agent/src/engine/", &["muster_policies", "crate::features"]);
+    forbid("agent/src/balance/", &["muster_policies", "crate::features"]);
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn a_driver_reaches_neither_the_kernel_nor_another_feature() {
         let path = format!("agent/src/features/{name}");
         forbid(&path, &["KubeApi", "EtcdApi", "Real", "Observed", "Plan", "crate::features", "super::super"]);
         for other in list.names().filter(|other| *other != name) {
-            forbid(&path, &[&format!("muster_features::{other}"), &format!("super::{other}")]);
+            forbid(&path, &[&format!("muster_policies::{other}"), &format!("super::{other}")]);
         }
     }
 }
@@ -92,7 +92,7 @@ fn only_the_requests_of_a_feature_import_it_into_a_client() {
         let path = file.to_string_lossy();
         let is_client = path.contains("agent/kube/") || path.contains("agent/k3s/");
         if is_client && !REQUESTS.iter().any(|name| path.contains(name)) {
-            assert!(!std::fs::read_to_string(&file).unwrap().contains("muster_features"), "{path}");
+            assert!(!std::fs::read_to_string(&file).unwrap().contains("muster_policies"), "{path}");
         }
     }
 }

@@ -14,7 +14,7 @@ const NO_HEALING: &str = "`healing.mode = \"off\"`";
 
 /// The writes of the core and the commands, then those of each feature.
 pub fn list_writes() -> Vec<&'static Write> {
-    WRITES.iter().chain(muster_features::list().writes()).collect()
+    WRITES.iter().chain(muster_policies::list().writes()).collect()
 }
 
 const WRITES: &[Write] = &[

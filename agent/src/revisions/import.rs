@@ -11,8 +11,8 @@ use muster_core::config::k3s_flags::plain_key;
 use muster_core::config::revisions::{Imported, PRUNE, Revisions};
 use muster_core::feature::View;
 use muster_core::types::{Rule, Why};
-use muster_features::revisions::{RevisionKeeper, import};
 use muster_k3s::Paths;
+use muster_policies::revisions::{RevisionKeeper, import};
 use muster_sys::edge::{clock, fs};
 
 /// How many ignored keys a machine reports, because its claim must stay small.

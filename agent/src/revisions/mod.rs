@@ -13,7 +13,7 @@ pub(crate) mod restored;
 pub(crate) mod testing;
 
 use muster_core::config::revisions::Revisions;
-use muster_features::revisions::receipt::Overview;
+use muster_policies::revisions::receipt::Overview;
 use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
 
 /// The next copy, from a command or a restored backup.

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use muster_core::decide::Observed;
 use muster_core::types::Instant;
-use muster_features::address;
-use muster_features::address::election::{
+use muster_policies::address;
+use muster_policies::address::election::{
     ADDRESS_LIFETIME, Advert, Answer, Conditions, Election, Heard, Identity, MacAddress, Output,
 };
-use muster_features::address::{Address, AddressSeen, TrafficSeen};
+use muster_policies::address::{Address, AddressSeen, TrafficSeen};
 
 use crate::control::Control;
 use crate::features::view_of;

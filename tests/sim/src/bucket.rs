@@ -15,7 +15,7 @@ use muster_core::gossip::BackupData;
 use muster_core::ledger::{Data as Kept, Record};
 use muster_core::types::recovery::recovery_number;
 use muster_core::types::{Instant, Known};
-use muster_features::backups::{Backups, BackupsSeen, build_roster, writes_heartbeat};
+use muster_policies::backups::{Backups, BackupsSeen, build_roster, writes_heartbeat};
 
 use crate::control::Control;
 use crate::features::view_of;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use muster_core::types::Instant;
-use muster_features::address::election::ADVERT_INTERVAL;
+use muster_policies::address::election::ADVERT_INTERVAL;
 
 use crate::address::Switch;
 use crate::machine::Machine;

@@ -2,13 +2,13 @@
 
 use muster_core::decide::{Act, Observed, Outcome};
 use muster_core::feature::{Feature, FeatureStep, View};
-use muster_features::address::AddressStep;
-use muster_features::backups::BackupStep;
-use muster_features::muster_upgrade::MusterStep;
-use muster_features::passwords::PasswordStep;
-use muster_features::reboots::Reboot;
-use muster_features::secrets_key::KeysStep;
-use muster_features::token::TokenStep;
+use muster_policies::address::AddressStep;
+use muster_policies::backups::BackupStep;
+use muster_policies::muster_upgrade::MusterStep;
+use muster_policies::passwords::PasswordStep;
+use muster_policies::reboots::Reboot;
+use muster_policies::secrets_key::KeysStep;
+use muster_policies::token::TokenStep;
 
 use crate::one::One;
 
@@ -44,7 +44,7 @@ impl One<'_> {
     ) -> Outcome {
         let number = self.number;
         #[cfg(test)]
-        if step.get::<muster_features::revisions::RevisionStep>().is_some() {
+        if step.get::<muster_policies::revisions::RevisionStep>().is_some() {
             self.keep_revisions(seen);
             return Outcome::AlreadySo;
         }

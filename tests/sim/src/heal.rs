@@ -11,7 +11,7 @@ use muster_core::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out
 use muster_core::gossip::Role;
 use muster_core::ledger::Data as Kept;
 use muster_core::types::{Instance, Known, NodeId, NodeReady};
-use muster_features::token::Token;
+use muster_policies::token::Token;
 
 use crate::control::Control;
 use crate::kube::Node;

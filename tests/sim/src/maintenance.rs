@@ -7,9 +7,9 @@ use muster_core::decide::Readings;
 use muster_core::decide::heal::Order;
 use muster_core::engine::Outcome;
 use muster_core::types::{KeyState, KeyStep, Known};
-use muster_features::muster_upgrade::MusterUpgrade;
-use muster_features::reboots::Reboots;
-use muster_features::secrets_key::{KeysRequest, KeysSeen, SecretsKey};
+use muster_policies::muster_upgrade::MusterUpgrade;
+use muster_policies::reboots::Reboots;
+use muster_policies::secrets_key::{KeysRequest, KeysSeen, SecretsKey};
 
 use crate::control::Control;
 use crate::kube::Node;

@@ -15,8 +15,8 @@ use muster_core::engine::{Outcome, OwnFacts, Report, World as Door};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::{Data as Kept, Record};
 use muster_core::types::{AdoptionStep, ClusterId, Instant, Known, Why};
-use muster_features::address::{Address, AddressStep};
-use muster_features::token;
+use muster_policies::address::{Address, AddressStep};
+use muster_policies::token;
 
 use crate::control::Control;
 use crate::features::has_crash_points;
@@ -154,7 +154,7 @@ impl Door for One<'_> {
         let k3s = world.k3s_looked_at(self.number);
         let no_check = world.control == Control::NoLiveCheck;
         let permission = world.store_seen(self.number, world.permission_seen(self.number));
-        let mut features = muster_features::list();
+        let mut features = muster_policies::list();
         let address = features.get_mut::<Address>();
         address.floating = world.address_seen(self.number);
         address.traffic = world.traffic_seen(self.number);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use muster_core::decide::{Observed, Readings};
 use muster_core::engine::Outcome;
-use muster_features::passwords::{PasswordStep, PasswordsSeen, choose_password_for_files};
+use muster_policies::passwords::{PasswordStep, PasswordsSeen, choose_password_for_files};
 
 use crate::features::view_of;
 use crate::machine::Data;
@@ -70,7 +70,7 @@ impl World {
         let ids = |entries: Entries| {
             [false, true].into_iter().filter(|new| entries.has(*new)).map(id).collect::<BTreeSet<_>>()
         };
-        seen.features.get_mut::<muster_features::passwords::Passwords>().ids = Some(PasswordsSeen {
+        seen.features.get_mut::<muster_policies::passwords::Passwords>().ids = Some(PasswordsSeen {
             in_token: vec![id(true), id(false)],
             configured: machine.disk.config.is_some().then(|| id(own.configured)),
             running: matches!(machine.disk.data, Data::Server { .. }).then(|| id(own.running)),

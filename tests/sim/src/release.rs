@@ -11,7 +11,7 @@ use muster_core::decide::heal::ReleaseSeen;
 use muster_core::decide::release::{BinaryGoal, OwnRelease, choose};
 use muster_core::gossip::Unhealthy;
 use muster_core::types::{Instant, Upgrade};
-use muster_features::k3s_upgrade::K3sUpgrade;
+use muster_policies::k3s_upgrade::K3sUpgrade;
 
 use crate::control::Control;
 use crate::dice::Dice;

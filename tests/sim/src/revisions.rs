@@ -8,8 +8,8 @@ use muster_core::decide::{Observed, Readings, Report};
 use muster_core::gossip::{Role, WantedRole};
 use muster_core::order::{Cause, Receipt, State};
 use muster_core::types::Instant;
-use muster_features::revisions::receipt::{self, Overview, Snapshot};
-use muster_features::revisions::{Applied, ClusterSettings, RevisionKeeper, RevisionStore, rollout};
+use muster_policies::revisions::receipt::{self, Overview, Snapshot};
+use muster_policies::revisions::{Applied, ClusterSettings, RevisionKeeper, RevisionStore, rollout};
 
 use crate::dice::Dice;
 use crate::healing::{FORMATION_TIMEOUT, one, until};

@@ -1,8 +1,8 @@
 //! Muster's own upgrade on one machine. The new program behaves like the old one, so it must pass its trial.
 
 use muster_core::types::{MusterProgress, MusterRelease, MusterStage, Phase};
-use muster_features::muster_upgrade::trial::{MusterTrial, TrialStatus};
-use muster_features::muster_upgrade::{Installed, progress_after_fetch};
+use muster_policies::muster_upgrade::trial::{MusterTrial, TrialStatus};
+use muster_policies::muster_upgrade::{Installed, progress_after_fetch};
 
 use crate::machine::Crash;
 use crate::world::World;

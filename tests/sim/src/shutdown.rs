@@ -7,9 +7,9 @@ use muster_core::decide::{Observed, Readings};
 use muster_core::engine::Outcome;
 use muster_core::ledger::Data;
 use muster_core::types::{Instant, Known};
-use muster_features::backups::final_backup::{self, Stage};
-use muster_features::backups::{Backups, FinalBackupSeen, FinalStep};
-use muster_features::local_volumes::LocalVolumes;
+use muster_policies::backups::final_backup::{self, Stage};
+use muster_policies::backups::{Backups, FinalBackupSeen, FinalStep};
+use muster_policies::local_volumes::LocalVolumes;
 
 use crate::control::Control;
 use crate::features::view_of;

@@ -6,8 +6,8 @@ use muster_core::config::{NextToken, Stage};
 use muster_core::gossip::TokenClaim;
 use muster_core::identity::{GroupToken, successor};
 use muster_core::types::{Instant, Secret};
-use muster_features::token;
-use muster_features::token::{Succession, TokenChange, TokenSeen, TokenStep};
+use muster_policies::token;
+use muster_policies::token::{Succession, TokenChange, TokenSeen, TokenStep};
 
 use crate::machine::Crash;
 use crate::world::World;

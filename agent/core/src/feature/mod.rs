@@ -1,4 +1,4 @@
-//! The contract between the core and its features. The features are in `muster-features`, which this crate cannot
+//! The contract between the core and its features. The features are in `muster-policies`, which this crate cannot
 //! import.
 
 mod claim_part;

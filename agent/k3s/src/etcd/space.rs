@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use muster_features::etcd_space::{Alarm, Usage};
+use muster_policies::etcd_space::{Alarm, Usage};
 use serde_json::{Value, json};
 
 use super::{EtcdApi, EtcdReader};

@@ -4,7 +4,7 @@
 //! Helm and k3s merge a container's variables by name, so these two outlast their updates.
 
 use muster_core::types::labels::FAST_FAILOVER;
-use muster_features::add_ons::Pings;
+use muster_policies::add_ons::Pings;
 use serde_json::{Value, json};
 
 use crate::objects::deployment::Deployment;

@@ -6,7 +6,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use muster_features::add_ons::{AddOn, Author};
+use muster_policies::add_ons::{AddOn, Author};
 use muster_sys::edge::http::WriteMode;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};

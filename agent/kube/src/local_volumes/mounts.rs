@@ -1,7 +1,7 @@
 //! Finds out from pods and their `FailedMount` events whether the directory of a local volume is missing.
 
 use muster_core::types::chain;
-use muster_features::local_volumes::LocalClaim;
+use muster_policies::local_volumes::LocalClaim;
 use serde::Deserialize;
 
 use super::LIST_BYTES;

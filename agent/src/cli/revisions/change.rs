@@ -16,9 +16,9 @@ use muster_core::decide::admission::Operation;
 use muster_core::order::{OrderId, OrderKind, Receipt, State};
 use muster_core::status::Status;
 use muster_core::types::CaHash;
-use muster_features::revisions::receipt::Overview;
 use muster_k3s::Paths;
 use muster_k3s::backup::rehearsal::Rehearsal;
+use muster_policies::revisions::receipt::Overview;
 use muster_sys::edge::clock;
 
 use super::edit::Draft;

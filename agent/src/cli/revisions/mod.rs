@@ -19,7 +19,7 @@ use muster_client::cli::context::Invocation;
 use muster_client::cli::terminal::screen;
 use muster_config::Flags;
 use muster_config::description::Mode;
-use muster_features::revisions::receipt::Machine;
+use muster_policies::revisions::receipt::Machine;
 
 use self::change::{ChangeArgs, change};
 use self::edit::PutArgs;

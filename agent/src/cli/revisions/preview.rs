@@ -11,8 +11,8 @@ use muster_core::decide::heal::quorum::restart_stops_api;
 use muster_core::gossip::Role;
 use muster_core::status::Status;
 use muster_core::types::{Phase, counted, listed};
-use muster_features::revisions::receipt::Overview;
 use muster_k3s::Paths;
+use muster_policies::revisions::receipt::Overview;
 
 use crate::revisions::named_files::list_named_files;
 use crate::revisions::preview::Effects;

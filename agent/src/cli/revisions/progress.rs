@@ -11,7 +11,7 @@ use muster_client::cli::terminal::screen;
 use muster_client::cli::{WAITING, print_json};
 use muster_core::config::revisions::{Revisions, Stage};
 use muster_core::order::{Blocker, Cause, Receipt, State};
-use muster_features::revisions::receipt::Snapshot;
+use muster_policies::revisions::receipt::Snapshot;
 use muster_sys::edge::{clock, fs};
 
 use super::state::{read_overview, read_stored};

@@ -8,7 +8,7 @@ use muster_config::find_setting;
 use muster_config::sources::revision::{check_name, masked};
 use muster_core::config::revisions::{Change, Revision, Revisions};
 use muster_core::types::{brief, format_duration};
-use muster_features::revisions::receipt::{Machine, describe_progress};
+use muster_policies::revisions::receipt::{Machine, describe_progress};
 use muster_sys::edge::clock;
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -5,7 +5,7 @@ use muster_client::cli::context::{Invocation, require_root, required};
 use muster_config::sources::revision::FILE;
 use muster_core::config::revisions::{Revisions, Stage};
 use muster_core::gossip::Role;
-use muster_features::revisions::receipt::Overview;
+use muster_policies::revisions::receipt::Overview;
 
 use crate::revisions::OVERVIEW;
 

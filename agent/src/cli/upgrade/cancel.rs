@@ -54,7 +54,7 @@ mod tests {
     use muster_core::status::Status;
     use muster_core::status::testing::{K3S, cluster};
     use muster_core::types::{ClusterId, MusterRelease, MusterStage, Upgrade};
-    use muster_features::muster_upgrade::{Installed, progress_after_fetch};
+    use muster_policies::muster_upgrade::{Installed, progress_after_fetch};
 
     use super::*;
 

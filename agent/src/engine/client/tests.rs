@@ -10,9 +10,9 @@ use muster_core::k3s::K3sRole;
 use muster_core::status::UpgradePlans;
 use muster_core::types::labels::{CORDONED, DESTROYED, ORDER, OUT_OF_SERVICE};
 use muster_core::types::{Known, NodeReady};
-use muster_features::add_ons::AddOn;
 use muster_kube::reports::ReportKind;
 use muster_kube::workloads;
+use muster_policies::add_ons::AddOn;
 use serde_json::{Value, json};
 
 use crate::engine::testing::{Idle, Machine, reply};

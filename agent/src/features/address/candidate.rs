@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use muster_core::config::Engine;
 use muster_core::types::{Instant, Rule, Why, lock};
-use muster_features::address::election::{
+use muster_gossip::Mailbox;
+use muster_policies::address::election::{
     ADDRESS_LIFETIME, ADVERT_INTERVAL, Conditions, Election, Fitness, Holder, Identity, MacAddress,
 };
-use muster_gossip::Mailbox;
 use muster_sys::edge::address::floating::Interface;
 use muster_sys::edge::clock;
 use muster_sys::edge::net::sockets;

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use muster_core::config::{Engine, Settings};
 use muster_core::types::{Instant, Rule, Why, lock};
-use muster_features::address::AddressSeen;
-use muster_features::address::election::Holder;
 use muster_gossip::Mailbox;
+use muster_policies::address::AddressSeen;
+use muster_policies::address::election::Holder;
 use muster_sys::edge::systemd::Init;
 use muster_sys::edge::task::spawn;
 use tokio::sync::watch;

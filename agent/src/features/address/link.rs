@@ -8,8 +8,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 
-use muster_features::address::election::{Advert, Answer, Check, Election, Heard, Output};
 use muster_gossip::Mailbox;
+use muster_policies::address::election::{Advert, Answer, Check, Election, Heard, Output};
 use muster_sys::edge::address::floating::Interface;
 use muster_sys::edge::address::lan::{Frame, Lan};
 use muster_sys::edge::address::neighbour;

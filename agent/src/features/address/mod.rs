@@ -29,9 +29,9 @@ use muster_core::identity::{Fingerprint, IdentityHashKey, IdentityHashes};
 use muster_core::ledger::Data;
 use muster_core::status::{Status, StatusFloating};
 use muster_core::types::{Instant, Rule, Why};
-use muster_features::address::election::{Holder, MacAddress};
-use muster_features::address::traffic::judge_web_traffic;
-use muster_features::address::{
+use muster_policies::address::election::{Holder, MacAddress};
+use muster_policies::address::traffic::judge_web_traffic;
+use muster_policies::address::{
     Address, AddressStep, Duty, TrafficSeen, is_alone, judge_conditions, list_peers,
 };
 use muster_sys::edge::address::floating::describe_address_in_use;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use muster_core::types::{Rule, Why, chain, lock};
-use muster_features::address::Program;
+use muster_policies::address::Program;
 use muster_sys::edge::net::netif;
 use muster_sys::edge::systemd::Init;
 use muster_sys::edge::task::{Task, spawn};

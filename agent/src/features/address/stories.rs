@@ -10,7 +10,7 @@ use muster_core::founding::testing::certificate;
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::{Data, Record};
 use muster_core::types::Known;
-use muster_features::address::Address;
+use muster_policies::address::Address;
 
 use crate::balance::config::MANAGED_HEADER;
 use crate::engine::testing::{Expected, Outside, OwnFact, Story, survives_every_fault};

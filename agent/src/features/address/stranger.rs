@@ -4,8 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use muster_core::config::Settings;
 use muster_core::types::{CaHash, server_url};
-use muster_features::address::election::{Answer, MacAddress};
 use muster_k3s::supervisor::SupervisorApi;
+use muster_policies::address::election::{Answer, MacAddress};
 use muster_sys::edge::address::floating::Interface;
 use muster_sys::edge::address::lan::Lan;
 use muster_sys::edge::http::Http;

@@ -4,7 +4,7 @@ use muster_core::config::testing::settings;
 use muster_core::decide::Readings;
 use muster_core::identity::access::admin_group;
 use muster_core::ledger::Record;
-use muster_features::admin_binding::{AdminBinding, BoundSubject};
+use muster_policies::admin_binding::{AdminBinding, BoundSubject};
 use serde_json::{Value, json};
 
 use crate::engine::testing::Need::Own;

@@ -8,9 +8,9 @@ use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::founding::Certificate;
 use muster_core::types::{Rule, recovery};
-use muster_features::backups::final_backup::Stage;
-use muster_features::backups::{Backups, FailedAttempt, FinalBackupSeen, FinalStep};
 use muster_k3s::backup::Reason;
+use muster_policies::backups::final_backup::Stage;
+use muster_policies::backups::{Backups, FailedAttempt, FinalBackupSeen, FinalStep};
 use muster_sys::edge::clock;
 
 use super::BackupDriver;

@@ -22,11 +22,11 @@ use muster_core::gossip::{BackupClaim, BackupData, Claim, WantedRole};
 use muster_core::ledger::Record;
 use muster_core::status::{Status, StatusBackup};
 use muster_core::types::{ClusterId, Known, Rule, Why, recovery};
-use muster_features::backups::{
-    BackupStep, Backups, BackupsSeen, RoutineStep, build_roster, warn_not_stored, writes_heartbeat,
-};
 use muster_k3s::backup::store::Store;
 use muster_k3s::backup::{BackupDir, BackupHeader, BackupMaker, drill, exchange};
+use muster_policies::backups::{
+    BackupStep, Backups, BackupsSeen, RoutineStep, build_roster, warn_not_stored, writes_heartbeat,
+};
 use muster_sys::edge::clock;
 use muster_sys::edge::fs::state::AnyStateFile;
 use muster_sys::edge::systemd::Init;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use muster_core::backup::StoreCheck;
 use muster_core::config::StoreSettings;
 use muster_core::types::Instant;
-use muster_features::backups::BackupsSeen;
 use muster_k3s::backup::store::Store;
+use muster_policies::backups::BackupsSeen;
 use muster_sys::edge::clock;
 
 use crate::engine::tasks::{Output, Sensor};

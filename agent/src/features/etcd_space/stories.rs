@@ -2,8 +2,8 @@
 
 use muster_core::decide::{Act, Observed};
 use muster_core::ledger::Record;
-use muster_features::etcd_space::EtcdSpace;
 use muster_k3s::backup::snapshot::testing::snapshot;
+use muster_policies::etcd_space::EtcdSpace;
 use muster_sys::edge::http::HttpResponse;
 use serde_json::{Value, json};
 

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use muster_core::types::Instant;
-use muster_features::failover::Targets;
+use muster_policies::failover::Targets;
 use muster_sys::edge::clock;
 use muster_sys::edge::net::presence::{Presence, probe_all};
 use muster_sys::edge::net::sockets;

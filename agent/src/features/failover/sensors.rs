@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::types::{Instant, Known, chain};
-use muster_features::failover::Origin;
 use muster_kube::failover::BackendObjects;
+use muster_policies::failover::Origin;
 use muster_sys::edge::clock;
 
 use crate::engine::client::Reader;

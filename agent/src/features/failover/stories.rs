@@ -9,7 +9,7 @@ use muster_core::founding::testing::id;
 use muster_core::gossip::{FailoverClaim, Role};
 use muster_core::ledger::{Data, Record};
 use muster_core::types::labels::FAST_FAILOVER;
-use muster_features::failover::Failover;
+use muster_policies::failover::Failover;
 use muster_sys::edge::clock;
 use muster_sys::edge::http::HttpResponse;
 use serde_json::json;

@@ -11,9 +11,9 @@ use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::ledger::Record;
 use muster_core::types::Upgrade;
-use muster_features::k3s_upgrade::{FetchImages, K3sUpgrade};
 use muster_k3s::upgrade::kept;
 use muster_kube::gateway_api::adds_chart;
+use muster_policies::k3s_upgrade::{FetchImages, K3sUpgrade};
 use muster_sys::edge::fs::state::StateFile;
 
 use self::gateway_api::CrdCheck;

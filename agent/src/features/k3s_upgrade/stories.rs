@@ -7,9 +7,9 @@ use muster_core::founding::testing::certificate;
 use muster_core::gossip::Claim;
 use muster_core::ledger::Record;
 use muster_core::types::Upgrade;
-use muster_features::k3s_upgrade::K3sUpgrade;
 use muster_k3s::release::Arch;
 use muster_k3s::upgrade::kept;
+use muster_policies::k3s_upgrade::K3sUpgrade;
 use ring::digest::{SHA256, digest};
 
 use crate::engine::requests;

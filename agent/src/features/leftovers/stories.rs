@@ -4,9 +4,9 @@ use muster_core::decide::Readings;
 use muster_core::gossip::PodTestClaim;
 use muster_core::ledger::Record;
 use muster_core::types::labels::POD_TEST;
-use muster_features::leftovers::LeftoverKind::{self, RebootOrder, RepairSecret, TestAnswer, TestPod};
 use muster_kube::CONTROL_PLANE;
 use muster_kube::orders::REBOOT;
+use muster_policies::leftovers::LeftoverKind::{self, RebootOrder, RepairSecret, TestAnswer, TestPod};
 use muster_sys::edge::http::HttpResponse;
 use serde_json::{Value, json};
 

@@ -5,7 +5,7 @@ use muster_core::gossip::Claim;
 use muster_core::ledger::Record;
 use muster_core::types::Known;
 use muster_core::types::labels::{EXPENDABLE, INSTANCE, LOCAL_CLAIMS};
-use muster_features::local_volumes::LocalVolumes;
+use muster_policies::local_volumes::LocalVolumes;
 use serde_json::json;
 
 use crate::engine::testing::Need::{Answers, Lease, Own};

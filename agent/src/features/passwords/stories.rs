@@ -10,9 +10,9 @@ use muster_core::decide::{Act, Observed, Readings};
 use muster_core::gossip::Claim;
 use muster_core::identity::{GroupToken, successor};
 use muster_core::k3s::K3sRole;
-use muster_features::passwords::{Passwords, choose_password_for_files};
 use muster_k3s::etcd::bootstrap;
 use muster_k3s::passwords::PasswordHistory;
+use muster_policies::passwords::{Passwords, choose_password_for_files};
 use muster_sys::edge::http::HttpResponse;
 use serde_json::{Value, json};
 

@@ -2,8 +2,8 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use muster_features::pod_tests::Runtime;
 use muster_k3s::Paths;
+use muster_policies::pod_tests::Runtime;
 use muster_sys::edge::fs;
 
 /// Reads the configuration that k3s writes at every start. With another runtime there is none.

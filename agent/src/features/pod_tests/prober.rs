@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use muster_core::k3s::K3sRole;
 use muster_core::types::Instant;
-use muster_features::pod_tests::network::{ProbeResult, Round, Target};
 use muster_k3s::service::network_probe::{self, NetworkProbe};
 use muster_k3s::service::pod_network::find_namespace;
 use muster_kube::network_targets::{NetworkTargets, SourcePod};
+use muster_policies::pod_tests::network::{ProbeResult, Round, Target};
 use muster_sys::edge::systemd::InitKind;
 use muster_sys::edge::{clock, task};
 use tokio::sync::watch;

@@ -6,7 +6,7 @@ use muster_core::feature::PodResult;
 use muster_core::gossip::{Claim, PodTestClaim};
 use muster_core::ledger::Record;
 use muster_core::types::labels::POD_TEST;
-use muster_features::pod_tests::{PodAnswer, PodTests};
+use muster_policies::pod_tests::{PodAnswer, PodTests};
 use muster_sys::edge::http::HttpResponse;
 use serde_json::json;
 

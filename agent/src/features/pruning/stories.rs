@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use muster_core::founding::testing::certificate;
 use muster_core::ledger::Branch;
 use muster_core::ledger::Record;
-use muster_features::pruning::Pruning;
+use muster_policies::pruning::Pruning;
 use muster_sys::edge::clock;
 use nix::sys::stat::lutimes;
 use nix::sys::time::TimeVal;

@@ -10,7 +10,7 @@ use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::gossip::Role;
-use muster_features::reboots::{Reboot, Reboots};
+use muster_policies::reboots::{Reboot, Reboots};
 use muster_sys::edge::fs::state::AnyStateFile;
 use muster_sys::edge::systemd::{InitKind, inhibitor};
 use muster_sys::edge::{clock, exec, fs};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use muster_features::reboots::PastReboots;
+use muster_policies::reboots::PastReboots;
 use muster_sys::edge::fs::state::StateFile;
 
 pub(crate) const FILE: StateFile<Vec<i64>> =

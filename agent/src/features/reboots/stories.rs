@@ -7,7 +7,7 @@ use muster_core::decide::testing::node;
 use muster_core::decide::{Act, Observed, Readings};
 use muster_core::ledger::Record;
 use muster_core::types::Known;
-use muster_features::reboots::Reboots;
+use muster_policies::reboots::Reboots;
 
 use crate::engine::testing::Need::{Answers, Configuration, Lease, Members, Nodes, Own, Turn};
 use crate::engine::testing::{Expected, Machine, Outside, OwnFact, Story, nodes_of, survives_every_fault};

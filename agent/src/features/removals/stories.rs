@@ -4,9 +4,9 @@
 use muster_core::founding::testing::id;
 use muster_core::identity::removals::{Entry, Removals};
 use muster_core::ledger::Record;
-use muster_features::removals::RemovedMachines;
 use muster_kube::protection::policy::{NAME, Stage, build_binding, build_policy};
 use muster_kube::protection::{BINDINGS, POLICIES};
+use muster_policies::removals::RemovedMachines;
 use serde_json::json;
 
 use super::{FILE, Saved};

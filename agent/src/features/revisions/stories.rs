@@ -10,8 +10,8 @@ use muster_core::decide::{Observed, Readings};
 use muster_core::founding::testing::certificate;
 use muster_core::gossip::Claim;
 use muster_core::ledger::Record;
-use muster_features::revisions::ClusterSettings;
 use muster_k3s::config::cluster_files;
+use muster_policies::revisions::ClusterSettings;
 use muster_sys::edge::http::HttpResponse;
 use serde_json::json;
 

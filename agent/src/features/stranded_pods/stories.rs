@@ -2,7 +2,7 @@
 
 use muster_core::ledger::Record;
 use muster_core::types::Unread;
-use muster_features::stranded_pods::StrandedPods;
+use muster_policies::stranded_pods::StrandedPods;
 
 use crate::engine::testing::Need::Own;
 use crate::engine::testing::{Expected, Machine, Outside, OwnFact, Story, TICK, survives_every_fault};

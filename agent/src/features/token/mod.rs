@@ -21,7 +21,7 @@ use muster_core::feature::View;
 use muster_core::gossip::{Signer, TokenClaim};
 use muster_core::identity::GroupToken;
 use muster_core::types::{Instant, NodeId, Secret};
-use muster_features::token::{Succession, Token, TokenChange, TokenSeen, TokenStep, list_trusted_senders};
+use muster_policies::token::{Succession, Token, TokenChange, TokenSeen, TokenStep, list_trusted_senders};
 use muster_sys::edge::fs::state::AnyStateFile;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::{clock, fs};

@@ -15,7 +15,7 @@ use muster_core::gossip::{Claim, TokenClaim};
 use muster_core::identity::{GroupToken, successor};
 use muster_core::ledger::Record;
 use muster_core::types::Secret;
-use muster_features::token::Token;
+use muster_policies::token::Token;
 use muster_sys::edge::clock;
 use muster_sys::edge::http::HttpResponse;
 

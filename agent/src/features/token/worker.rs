@@ -5,7 +5,7 @@ use std::path::Path;
 use muster_config::token::next_token_file::WORKER_FILE;
 use muster_core::config::{NextWorkerToken, Stage};
 use muster_core::identity::token::WorkerToken;
-use muster_features::token::{Succession, TokenChange, TokenSeen};
+use muster_policies::token::{Succession, TokenChange, TokenSeen};
 
 pub(super) struct Worker {
     /// The worker token with which this Muster process started.

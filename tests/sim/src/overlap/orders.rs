@@ -15,9 +15,9 @@ use muster_core::order::rollout::{self, Rotation};
 use muster_core::order::{Cause, OrderKind, Receipt, State, recover};
 use muster_core::status::{Status, Timeline, status};
 use muster_core::types::{Instant, KeyState, MusterRelease, MusterStage, Pause, Phase, Upgrade};
-use muster_features::k3s_upgrade::K3sUpgrade;
-use muster_features::secrets_key::SecretsKey;
-use muster_features::token::Token;
+use muster_policies::k3s_upgrade::K3sUpgrade;
+use muster_policies::secrets_key::SecretsKey;
+use muster_policies::token::Token;
 
 use super::procedure::Procedure;
 use crate::control::Control;

@@ -3,8 +3,8 @@
 use muster_core::decide::Readings;
 use muster_core::decide::guard::GuardFacts;
 use muster_core::types::Known;
-use muster_features::passwords::Passwords;
-use muster_features::secrets_key::SecretsKey;
+use muster_policies::passwords::Passwords;
+use muster_policies::secrets_key::SecretsKey;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fact {

@@ -1,6 +1,6 @@
 //! The addresses that the probes of the pods' network use.
 
-use muster_features::pod_tests::network::Target;
+use muster_policies::pod_tests::network::Target;
 use serde_json::{Value, json};
 
 use super::store;

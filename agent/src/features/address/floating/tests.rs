@@ -2,7 +2,7 @@
 
 use muster_core::decide::testing::address;
 use muster_core::gossip::testing::signer;
-use muster_features::address::election::{Conditions, Fitness, MacAddress};
+use muster_policies::address::election::{Conditions, Fitness, MacAddress};
 use muster_sys::edge::clock;
 
 use super::*;
