@@ -15,17 +15,17 @@
 //!
 //! This crate may use only libraries without side effects. Its `clippy.toml` forbids files, sockets,
 //! processes and clocks. The binary, the simulator and the model checker each supply those by implementing
-//! [`engine::World`].
+//! [`control_loop::World`].
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), forbid(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod backup;
 pub mod config;
+pub mod control_loop;
 pub mod database;
 pub mod decide;
 pub mod discovery;
-pub mod engine;
 pub mod feature;
 pub mod footprint;
 pub mod founding;

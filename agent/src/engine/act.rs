@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 
 use muster_core::config::K3sSettings;
+use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::{Act, K3sWanted, Observed};
-use muster_core::engine::Outcome;
 use muster_core::gossip::Role;
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::Data;

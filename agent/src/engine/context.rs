@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use muster_core::config::Settings;
+use muster_core::control_loop::Outcome;
 use muster_core::decide::{Attempt, Retries};
-use muster_core::engine::Outcome;
 use muster_core::feature::Step;
 use muster_core::gossip::{Claim, PeerView};
 use muster_core::k3s::K3sRole;

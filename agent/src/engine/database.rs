@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use muster_core::config::{DatastoreSettings, Settings};
+use muster_core::control_loop::Outcome;
 use muster_core::database::{DatabaseSeen, Founder};
 use muster_core::decide::{cluster_of, tasks};
-use muster_core::engine::Outcome;
 use muster_core::ledger::Record;
 use muster_core::status::StatusDatastore;
 use muster_core::types::{ClusterId, Instant, Known, Secret, lock};

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use muster_config::{Env, Flags, Loaded};
+use muster_core::control_loop::Outcome;
 use muster_core::decide::K3sSeen;
 use muster_core::decide::admission::Admitted;
-use muster_core::engine::Outcome;
 use muster_core::feature::{Feature, View};
 use muster_core::gossip::{PeerView, Signer};
 use muster_core::ledger::Record;

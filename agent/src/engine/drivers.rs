@@ -5,9 +5,9 @@ use std::pin::Pin;
 
 use anyhow::Context as _;
 use async_trait::async_trait;
+use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::{Act, Observed};
-use muster_core::engine::Outcome;
 use muster_core::feature::{Feature, FeatureStep, Features};
 use muster_core::status::Status;
 use muster_sys::edge::fs::state::AnyStateFile;

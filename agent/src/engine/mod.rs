@@ -51,12 +51,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use muster_core::config::Settings;
+use muster_core::control_loop::{Outcome, OwnFacts, Report, World};
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::guard::{GuardFacts, Question};
 use muster_core::decide::heal::LeaveRequest;
 use muster_core::decide::standstill::ledger_unwritable;
 use muster_core::decide::{Act, Memory, Observed};
-use muster_core::engine::{Outcome, OwnFacts, Report, World};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Record;
 use muster_core::types::{Known, Why, chain, lock};

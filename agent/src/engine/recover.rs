@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use muster_config::Flags;
 use muster_core::config::K3sSettings;
+use muster_core::control_loop::Outcome;
 use muster_core::decide::heal::RestoreSeen;
 use muster_core::decide::recover::ResetSeen;
 use muster_core::decide::{Binary, K3sSeen, K3sWanted, tasks};
-use muster_core::engine::Outcome;
 use muster_core::gossip::{PeerView, Role};
 use muster_core::k3s::step::check_data_compatibility;
 use muster_core::ledger::{Data, Record, RecoveryStep};

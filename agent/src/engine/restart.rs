@@ -1,8 +1,8 @@
 //! Planned restarts of k3s on this machine: reads the facts that make one due, and carries it out.
 
+use muster_core::control_loop::{Outcome, World};
 use muster_core::decide::change::MachineHealth;
 use muster_core::decide::heal::RestartSeen;
-use muster_core::engine::{Outcome, World};
 use muster_core::gossip::Claim;
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::Record;

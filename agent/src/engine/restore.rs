@@ -11,7 +11,7 @@ use muster_config::sources::revision;
 use muster_config::{Env, Flags};
 use muster_core::backup::{RestoreTerms, describe_time};
 use muster_core::config::K3sSettings;
-use muster_core::engine::Outcome;
+use muster_core::control_loop::Outcome;
 use muster_core::gossip::Peer;
 use muster_core::identity::BackupKey;
 use muster_core::k3s::K3sRole;

@@ -2,9 +2,9 @@
 //! completes a lifecycle hook on AWS, and approves a scheduled event on Azure.
 
 use anyhow::bail;
+use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::group::{Consent, GroupFailure, HOOK_PERMISSIONS};
-use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_discovery::cloud::Cloud;
 use muster_policies::consent::{Consents, GiveConsent};

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
-use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_host::{
     HostRequirements, LocalMachine, Tree, UPKEEP_INTERVAL, Upkeep, UpkeepCheck, list_drifted_rows, repair,

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
-use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::types::labels::LOCAL_CLAIMS;
 use muster_core::types::{Known, chain};

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use hyper::{Request, Response};
+use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
-use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::ledger::Record;
 use muster_core::types::{Known, MusterProgress, MusterRelease, MusterStage, Sha256, chain};

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_core::config::pools::Pools;
+use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
-use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::types::CollectMap;
 use muster_kube::pools::{NodeUpdate, list_differences, list_weakened};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
-use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_policies::node_protection::{NodeProtection, Protect, keeps_policy};
 

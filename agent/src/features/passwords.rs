@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
-use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::types::Instant;
 use muster_k3s::config::spec;

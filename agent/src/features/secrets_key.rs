@@ -1,8 +1,8 @@
 //! Rotates the key that encrypts Kubernetes Secrets: reads the state of the keys, and calls k3s's API for each
 //! step.
 
+use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
-use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::types::{Instant, KeyStep};
 use muster_k3s::config::started::Started;

@@ -8,12 +8,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use muster_core::config::{Settings, testing};
+use muster_core::control_loop::build_claim;
 use muster_core::decide::gate::may_start;
 use muster_core::decide::{
     AnnulRequest, Binary, DiscoverySeen, HostSeen, K3sSeen, K3sWanted, NodeFacts, Observed, Plan, UnitSeen,
     Watch, decide,
 };
-use muster_core::engine::build_claim;
 use muster_core::founding::{Annulment, HashedParameters, Register};
 use muster_core::gossip::{Claim, Peer, PeerView, Role};
 use muster_core::k3s::facts::DiskFacts;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::control_loop::Outcome;
 use muster_core::decide::adoption::{AdoptRequest, AdoptionSeen};
 use muster_core::decide::gate::may_start_watched;
 use muster_core::decide::{K3sWanted, Readings};
-use muster_core::engine::Outcome;
 use muster_core::gossip::Role;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::gate::GateFacts;

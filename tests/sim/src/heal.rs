@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use muster_core::control_loop::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out};
 use muster_core::decide::change::wants_turn;
 use muster_core::decide::heal::{LeaseHolder, NodeSeen, Order, Remedy, list_terminated_names};
 use muster_core::decide::{K3sSeen, Observed, OwnNode, Readings, tasks};
-use muster_core::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out};
 use muster_core::gossip::Role;
 use muster_core::ledger::Data as Kept;
 use muster_core::types::{Instance, Known, NodeId, NodeReady};
@@ -377,7 +377,7 @@ impl ClusterOps for InMemory<'_, '_> {
         }
     }
 
-    async fn drain(&mut self, node: &NodeSeen, _: muster_core::engine::DrainFor) -> Outcome {
+    async fn drain(&mut self, node: &NodeSeen, _: muster_core::control_loop::DrainFor) -> Outcome {
         let Some(cluster) = self.cluster() else { return Outcome::Failed("no answer".to_owned()) };
         let (world, number) = (&mut *self.one.world, self.one.number);
         let most = world.settings[usize::from(number) - 1].healing.drain;

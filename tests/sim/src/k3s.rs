@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use muster_core::control_loop::Outcome;
 use muster_core::decide::gate::may_start;
 use muster_core::decide::{Binary, K3sSeen, K3sWanted, Learner, UnitSeen};
-use muster_core::engine::Outcome;
 use muster_core::gossip::Role;
 use muster_core::k3s::facts::DiskFacts;
 use muster_core::k3s::gate::{GateFacts, GateLedger};

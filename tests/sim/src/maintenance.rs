@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use muster_core::control_loop::Outcome;
 use muster_core::decide::Readings;
 use muster_core::decide::heal::Order;
-use muster_core::engine::Outcome;
 use muster_core::types::{KeyState, KeyStep, Known};
 use muster_policies::muster_upgrade::MusterUpgrade;
 use muster_policies::reboots::Reboots;

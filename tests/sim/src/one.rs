@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::control_loop::{Outcome, OwnFacts, Report, World as Door};
 use muster_core::decide::admission::{Admitted, admit_act};
 use muster_core::decide::guard::{GuardFacts, Question};
 use muster_core::decide::heal::HealSeen;
@@ -11,7 +12,6 @@ use muster_core::decide::standstill::ledger_unwritable;
 use muster_core::decide::{
     Act, DiscoverySeen, HealReadings, HostSeen, K3sWanted, NodeFacts, Observed, Readings,
 };
-use muster_core::engine::{Outcome, OwnFacts, Report, World as Door};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::{Data as Kept, Record};
 use muster_core::types::{AdoptionStep, ClusterId, Instant, Known, Why};

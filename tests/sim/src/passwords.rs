@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use muster_core::control_loop::Outcome;
 use muster_core::decide::{Observed, Readings};
-use muster_core::engine::Outcome;
 use muster_policies::passwords::{PasswordStep, PasswordsSeen, choose_password_for_files};
 
 use crate::features::view_of;

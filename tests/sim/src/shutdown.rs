@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use muster_core::control_loop::Outcome;
 use muster_core::decide::heal::LeaveRequest;
 use muster_core::decide::{Observed, Readings};
-use muster_core::engine::Outcome;
 use muster_core::ledger::Data;
 use muster_core::types::{Instant, Known};
 use muster_policies::backups::final_backup::{self, Stage};

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use muster_core::backup::{BackupInfo, DataVersion, Heartbeat, RestoreTerms, Restorer, StoreContents};
 use muster_core::config::{Settings, testing};
+use muster_core::control_loop::Outcome;
 use muster_core::decide::heal::RestoreSeen;
 use muster_core::decide::recover::ResetSeen;
 use muster_core::decide::requests::{Expires, ReadAt};
-use muster_core::engine::Outcome;
 use muster_core::founding::{OpenRequest, PermissionSeen};
 use muster_core::ledger::Data as Kept;
 use muster_core::types::{CaHash, ClusterId, Known};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::config::Settings;
+use muster_core::control_loop::tick;
 use muster_core::decide::Memory;
-use muster_core::engine::tick;
 use muster_core::founding::HashedParameters;
 use muster_core::ledger::Record;
 use muster_core::types::{Instant, NodeId};

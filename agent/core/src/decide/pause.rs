@@ -108,9 +108,9 @@ pub(super) fn save(seen: &Observed, plan: &mut Plan) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::control_loop::{OwnFacts, build_claim};
     use crate::decide::heal::tests::healer;
     use crate::decide::tests::{decide, heal_of, record, settings, view};
-    use crate::engine::{OwnFacts, build_claim};
     use crate::founding::testing::id;
     use crate::types::ClusterId;
 

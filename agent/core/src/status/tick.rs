@@ -10,12 +10,12 @@ use super::{
     StatusVitals, StatusWanted, Timeline,
 };
 use crate::config::{FoundingMode, HealingMode, Settings};
+use crate::control_loop::{OwnFacts, build_claim};
 use crate::decide::admission::{queue, refused_requests};
 use crate::decide::founding::annul;
 use crate::decide::heal::Reach;
 use crate::decide::recover::preview_recovery;
 use crate::decide::{Observed, Plan, UnitSeen, Waits, precedence};
-use crate::engine::{OwnFacts, build_claim};
 use crate::feature::GateScope;
 use crate::gossip::{Claim, GossipCounters, Peer, Role, WantedRole};
 use crate::ledger::{Data, Record};

@@ -107,7 +107,7 @@ async fn serve(flags: &Flags, world_slot: &mut Option<engine::RealWorld>) -> any
     world.attach_metrics(metrics);
     world.watch_config(watch);
     tracing::info!(address = %world.gossip_address(), "gossip listens");
-    muster_core::engine::run(world, &settings).await;
+    muster_core::control_loop::run(world, &settings).await;
     tracing::info!(
         "the service restarts to take up a new token, a new Muster, or other settings or addresses"
     );

@@ -5,7 +5,7 @@ mod protection;
 mod rebind;
 mod test_pod;
 
-use muster_core::engine::{ClusterOps, NodeChange};
+use muster_core::control_loop::{ClusterOps, NodeChange};
 use muster_core::k3s::K3sRole;
 use muster_core::status::UpgradePlans;
 use muster_core::types::labels::{CORDONED, DESTROYED, ORDER, OUT_OF_SERVICE};

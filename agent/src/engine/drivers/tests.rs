@@ -87,7 +87,7 @@ fn one_outdated_driver_restarts_muster() {
         real.edit_record(|record| record.certificate.clone_from(&seen.record.certificate));
         for is_outdated in [false, true] {
             real.drivers = build_drivers([false, is_outdated]);
-            assert_eq!(muster_core::engine::World::is_outdated(real), is_outdated);
+            assert_eq!(muster_core::control_loop::World::is_outdated(real), is_outdated);
             assert_eq!(real.restarts_in_place(), is_outdated);
         }
     });

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use muster_core::control_loop::{ClusterOps, DrainFor, EtcdMember, NodeChange, Outcome, carry_out};
 use muster_core::decide::Observed;
 use muster_core::decide::guard::{GuardFacts, Question, Quorum};
 use muster_core::decide::heal::{NodeSeen, Order, Remedy};
-use muster_core::engine::{ClusterOps, DrainFor, EtcdMember, NodeChange, Outcome, carry_out};
 use muster_core::gossip::Role;
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::Data;

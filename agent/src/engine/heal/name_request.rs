@@ -1,6 +1,6 @@
 //! Frees a node name for a machine that asks to join under it, by deleting the old Node and k3s's node password.
 
-use muster_core::engine::Outcome;
+use muster_core::control_loop::Outcome;
 use muster_core::types::NodeId;
 use muster_kube::{KubeApi, former_server};
 

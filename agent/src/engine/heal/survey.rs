@@ -8,10 +8,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::control_loop::DrainFor;
 use muster_core::decide::hand_over::pods;
 use muster_core::decide::heal::{HeldDrain, LeaseHolder, LeaveRequest, NodeSeen, Reach};
 use muster_core::decide::{Drains, Observed, SurveyReading};
-use muster_core::engine::DrainFor;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::lease::{self, LeaseAction, LeaseTracker};
 use muster_core::types::labels::{CORDONED, DESTROYED};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use muster_core::engine::Outcome;
+use muster_core::control_loop::Outcome;
 use muster_core::k3s::K3sRole;
 use muster_core::types::{Known, chain};
 use muster_k3s::config::spec::K3sSpec;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use muster_core::control_loop::Outcome;
 use muster_core::decide::RepairCause;
-use muster_core::engine::Outcome;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::damage::{DamageSeen, DamagedFile};
 use muster_core::ledger::Record;

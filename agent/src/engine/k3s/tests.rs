@@ -1,9 +1,9 @@
 //! The engine probes k3s, follows its release, and watches its certificates.
 
+use muster_core::control_loop::Outcome;
 use muster_core::decide::Binary;
 use muster_core::decide::release::BinaryGoal;
 use muster_core::decide::testing::address;
-use muster_core::engine::Outcome;
 use muster_core::founding::testing::certificate;
 use muster_core::gossip::Role;
 use muster_core::types::Upgrade;

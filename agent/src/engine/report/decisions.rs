@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use muster_core::control_loop::Report;
 use muster_core::decide::Act;
 use muster_core::decide::heal::{JudgedServer, Verdict};
-use muster_core::engine::Report;
 use muster_core::status::{Status, StatusDecisions, StatusEvent};
 use muster_core::types::{Instant, Rule, Why, chain};
 use muster_report::decisions::chain::Entry;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_core::engine::Report;
+use muster_core::control_loop::Report;
 use muster_core::status::Status;
 use muster_core::status::findings::find_operator_task;
 use muster_core::types::{Instant, Known, Why, chain};

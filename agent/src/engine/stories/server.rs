@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use muster_config::Flags;
 use muster_core::config::Settings;
+use muster_core::control_loop::{self, OwnFacts, World};
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::guard::{GuardFacts, Question};
 use muster_core::decide::testing::address;
 use muster_core::decide::{Act, HostSeen, Observed, Outcome, Report, Retries, Waits};
-use muster_core::engine::{self, OwnFacts, World};
 use muster_core::feature::Features;
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Record;

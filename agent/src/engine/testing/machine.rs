@@ -4,9 +4,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use muster_config::Flags;
+use muster_core::control_loop::{self, World};
 use muster_core::decide::testing::{healer, record, settings};
 use muster_core::decide::{Act, Observed, Report};
-use muster_core::engine::{self, World};
 use muster_core::feature::Features;
 use muster_core::k3s::K3sRole;
 use muster_gossip::MemoryNetwork;

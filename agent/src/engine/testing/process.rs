@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use muster_config::{Env, Flags, Loaded};
 use muster_core::config::Settings;
+use muster_core::control_loop::{OwnFacts, World};
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::guard::{GuardFacts, Question, Quorum};
 use muster_core::decide::heal::{LeaseHolder, RestartSeen};
 use muster_core::decide::{
     Act, HealReadings, Memory, Observed, Outcome, OwnNode, Readings, Report, Retries, SurveyReading, Waits,
 };
-use muster_core::engine::{OwnFacts, World};
 use muster_core::feature::Features;
 use muster_core::founding::testing::{certificate, id};
 use muster_core::gossip::testing::signer;

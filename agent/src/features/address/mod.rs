@@ -20,9 +20,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::config::Settings;
+use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::precedence::is_outranked;
-use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::gossip::{Ask, Claim, Role, WantedRole};
 use muster_core::identity::{Fingerprint, IdentityHashKey, IdentityHashes};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use muster_core::engine::Outcome;
+use muster_core::control_loop::Outcome;
 use muster_core::feature::View;
 use muster_core::founding::Certificate;
 use muster_core::types::{Rule, recovery};

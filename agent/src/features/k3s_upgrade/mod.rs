@@ -4,10 +4,10 @@
 mod gateway_api;
 mod images;
 
+use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::release::find_upcoming_release;
 use muster_core::decide::suppliers::Suppliers;
-use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::ledger::Record;
 use muster_core::types::Upgrade;

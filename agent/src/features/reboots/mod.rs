@@ -6,8 +6,8 @@ pub(crate) mod recent_reboots;
 use std::time::Duration;
 
 use muster_core::config;
+use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
-use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::gossip::Role;
 use muster_policies::reboots::{Reboot, Reboots};

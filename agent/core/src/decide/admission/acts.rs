@@ -11,7 +11,7 @@ use crate::decide::plan::Act;
 use crate::feature::Step;
 use crate::types::NodeId;
 
-/// The only way to get the value that [`crate::engine::World::perform`] takes.
+/// The only way to get the value that [`crate::control_loop::World::perform`] takes.
 pub fn admit_act(seen: &Observed, act: &Act) -> Result<Admitted<Act>, Refusal> {
     // A restart may serve several operations, and is admitted if any of them is. An act without any is admitted, too.
     let mut last_refusal = None;

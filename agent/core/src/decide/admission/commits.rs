@@ -10,7 +10,7 @@ use crate::gossip::Role;
 use crate::ledger::{Data, Record};
 use crate::types::{AdoptionStep, Rule};
 
-/// The only way to get the value that [`crate::engine::World::commit`] takes. `discarded_by` is the rule that
+/// The only way to get the value that [`crate::control_loop::World::commit`] takes. `discarded_by` is the rule that
 /// gives up this machine's data in this write.
 pub fn admit_commit(
     seen: &Observed,

@@ -119,7 +119,7 @@ fn a_server_announces_that_it_leaves_whatever_it_displays() {
     let mut plan = decide(&seen, &ours);
     plan.why.clear();
 
-    let claim = crate::engine::build_claim(&seen, &ours, &plan, &seen.record, Default::default());
+    let claim = crate::control_loop::build_claim(&seen, &ours, &plan, &seen.record, Default::default());
     assert_eq!(claim.asks(), Some(crate::gossip::Ask::Leaving));
 }
 

@@ -1138,7 +1138,7 @@ fn a_server_that_cannot_vote_says_so_and_the_last_member_reports_the_lost_quorum
     for (change, wanted) in cases {
         let mut other = stranded(&ours);
         change(&mut other);
-        let own_claim = crate::engine::build_claim(
+        let own_claim = crate::control_loop::build_claim(
             &other,
             &ours,
             &decide(&other, &ours),
@@ -1179,7 +1179,7 @@ fn an_unheard_decision_is_in_every_claim_and_fenced_says_what_is_moved() {
         record(&mut seen).recovery = Some(recovery(1, 1));
         record(&mut seen).data = data.clone();
         let plan = decide(&seen, &ours);
-        let claim = crate::engine::build_claim(&seen, &ours, &plan, &seen.record, Default::default());
+        let claim = crate::control_loop::build_claim(&seen, &ours, &plan, &seen.record, Default::default());
         assert_eq!((claim.recovery, claim.fenced), (Some(recovery(1, 1)), fenced), "{data:?}");
     }
 }

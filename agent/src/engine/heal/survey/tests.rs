@@ -1,7 +1,7 @@
 //! The survey of node 1 runs against an API with three servers.
 
+use muster_core::control_loop::ClusterOps;
 use muster_core::decide::testing::{address, heal_of};
-use muster_core::engine::ClusterOps;
 use muster_core::types::labels::{ORDER, OUT_OF_SERVICE};
 use muster_sys::edge::http::HttpResponse;
 use serde_json::{Value, json};

@@ -1,8 +1,8 @@
 use super::*;
 use crate::config::{FoundingMode, Settings};
+use crate::control_loop::{OwnFacts, build_claim};
 use crate::decide::tests::{alone, claim, hears, record, rule, server, settings, view};
 use crate::decide::{Act, Plan, decide};
-use crate::engine::{OwnFacts, build_claim};
 use crate::founding::OpenRequest;
 use crate::founding::testing::certificate;
 

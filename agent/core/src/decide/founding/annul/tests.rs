@@ -491,7 +491,7 @@ fn the_first_claim_of_an_era_names_its_backup() {
 
     let plan = follow(&seen, &ours, &says(1).unwrap());
     let written = plan.commit.as_ref().unwrap();
-    let own = crate::engine::build_claim(&seen, &ours, &plan, written, Default::default());
+    let own = crate::control_loop::build_claim(&seen, &ours, &plan, written, Default::default());
 
     assert_eq!((own.era, own.restores.as_deref()), (2, Some("one")));
 }

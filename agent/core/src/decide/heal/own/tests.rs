@@ -108,7 +108,7 @@ fn who_waits_for_its_name_asks_for_it_whatever_else_there_is_to_say() {
     seen.ca_checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
     let reason = |seen: &Observed| {
         let plan = decide(seen, &ours);
-        let claim = crate::engine::build_claim(seen, &ours, &plan, &seen.record, Default::default());
+        let claim = crate::control_loop::build_claim(seen, &ours, &plan, &seen.record, Default::default());
         (claim.asks(), claim.why.to_string(), plan.why[0].rule.to_string())
     };
     assert_eq!(reason(&seen).0, None);
@@ -130,7 +130,8 @@ fn a_server_that_has_left_says_so_while_it_moves_its_data_aside() {
     let (mut seen, _) = stopped_server(&ours);
     record(&mut seen).data = Data::Discarding { reason: "this server has left".into() };
     let asks = |seen: &Observed| {
-        crate::engine::build_claim(seen, &ours, &decide(seen, &ours), &seen.record, Default::default()).asks()
+        crate::control_loop::build_claim(seen, &ours, &decide(seen, &ours), &seen.record, Default::default())
+            .asks()
     };
     assert_eq!(asks(&seen), None);
     heal_of(&mut seen).requests.leave = Some(LeaveRequest::new("workshop"));
@@ -147,7 +148,7 @@ fn a_server_that_sees_two_clusters_says_so_beside_a_lost_quorum() {
         peer.live = false;
     }
     let plan = decide(&seen, &ours);
-    let claim = crate::engine::build_claim(&seen, &ours, &plan, &seen.record, Default::default());
+    let claim = crate::control_loop::build_claim(&seen, &ours, &plan, &seen.record, Default::default());
     assert_eq!((rule(&plan), claim.asks()), ("quorum-lost", Some(Ask::Split)));
 }
 
