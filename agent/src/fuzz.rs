@@ -2,7 +2,6 @@
 //! bytes to the shipped code and panics when a property does not hold. They are built only for tests and with
 //! `--cfg fuzzing`, never for a release.
 
-use muster_k3s::backup;
 use muster_sys::ledger;
 
 #[cfg(test)]
@@ -42,7 +41,7 @@ pub const TARGETS: &[Target] = &[
     target("k3s-files", 8 * KIB, 32 * MIB, 1_500, muster_k3s::fuzz::files),
     target("k3s-answers", 16 * KIB, 16 * MIB, 2_000, muster_k3s::fuzz::answers),
     target("ca", 16 * KIB, 16 * MIB, 500, muster_k3s::fuzz::ca),
-    target("backup", 16 * KIB, 32 * MIB, 300, backup::pack::fuzz),
-    target("snapshot", 32 * KIB, 32 * MIB, 300, backup::snapshot::fuzz),
+    target("backup", 16 * KIB, 32 * MIB, 300, muster_backup::pack::fuzz),
+    target("snapshot", 32 * KIB, 32 * MIB, 300, muster_backup::snapshot::fuzz),
     target("host-journal", 8 * KIB, 16 * MIB, 2_000, muster_host::fuzz),
 ];

@@ -12,7 +12,6 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
 
-pub mod backup;
 mod ca;
 pub mod facts;
 #[cfg(any(test, feature = "testing", fuzzing))]

@@ -9,7 +9,7 @@ use tracing_subscriber::prelude::*;
 const CRATES: [(&str, &str); 11] = [
     ("muster::report", "muster_report"),
     ("muster::gossip", "muster_gossip"),
-    ("muster::backup", "muster_k3s::backup"),
+    ("muster::backup", "muster_backup"),
     ("muster::config", "muster_config"),
     ("muster::database", "muster_database"),
     ("muster::discovery", "muster_discovery"),
@@ -56,7 +56,7 @@ mod tests {
     #[test]
     fn a_part_in_another_crate_is_named_as_a_module() {
         let levels = levels(Some("info,muster::backup=debug"));
-        assert!(levels.would_enable("muster_k3s::backup::store", &Level::DEBUG));
+        assert!(levels.would_enable("muster_backup::store", &Level::DEBUG));
         assert!(!levels.would_enable("muster_k3s::probe", &Level::DEBUG));
     }
 

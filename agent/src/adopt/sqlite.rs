@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
+use muster_backup::snapshot;
 use muster_core::types::counted;
 use muster_k3s::Paths;
-use muster_k3s::backup::snapshot;
 use muster_k3s::etcd::EtcdApi;
 use muster_k3s::release::fetch::sum_of_file;
 use muster_sys::edge::http::Http;

@@ -25,8 +25,8 @@ use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode};
 use muster_config::K3S_TCP_PORTS;
 use muster_core::types::{Instant, lock};
-use muster_k3s::backup::exchange::CONNECTION_TIMEOUT;
 use muster_sys::edge::clock;
+use muster_sys::edge::http::serve::TRANSFER_TIMEOUT;
 use muster_sys::edge::http::serve::{
     Body, CallerAddress, Handler, HttpServer, PendingResponse, respond_now, response,
 };
@@ -90,7 +90,7 @@ impl Listener {
             answer.unwrap_or_else(|| respond_now(response(StatusCode::NOT_FOUND, "there is no such page\n")))
         });
         let address = SocketAddr::new(any_address(own_address), port);
-        self.server = Some(HttpServer::start(address, handler, CONNECTION_TIMEOUT));
+        self.server = Some(HttpServer::start(address, handler, TRANSFER_TIMEOUT));
     }
 
     /// Sets the addresses of removed machines. `None` means that they are unknown, so every caller is refused.

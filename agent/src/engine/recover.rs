@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_backup::snapshot;
 use muster_config::Flags;
 use muster_core::config::K3sSettings;
 use muster_core::control_loop::Outcome;
@@ -20,7 +21,6 @@ use muster_core::k3s::step::check_data_compatibility;
 use muster_core::ledger::{Data, Record, RecoveryStep};
 use muster_core::types::{Instant, Known, LogEnd, MemberStatus, brief, chain, lock};
 use muster_k3s::Paths;
-use muster_k3s::backup::snapshot;
 use muster_k3s::config::place;
 use muster_k3s::data::reset::{self, ResetFiles, unfinished, wal};
 use muster_sys::edge::systemd::Init;

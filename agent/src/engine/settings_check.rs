@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use muster_backup::drill;
+use muster_backup::rehearsal::Rehearsal;
 use muster_config::sources::revision;
 use muster_core::config::Settings;
 use muster_core::config::revisions::Revisions;
@@ -16,8 +18,6 @@ use muster_core::decide::new_settings::{
     CheckResult, DueChecks, find_database_fault, gives_up_rehearsal, list_due_checks,
 };
 use muster_core::types::{CaHash, ClusterId, Instant, Known, Secret, server_url};
-use muster_k3s::backup::drill;
-use muster_k3s::backup::rehearsal::Rehearsal;
 use muster_k3s::source_check::check_named_release;
 use muster_k3s::supervisor::SupervisorApi;
 use muster_sys::edge::clock;

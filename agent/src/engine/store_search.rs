@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_backup::store::{HeaderCache, Store};
+use muster_backup::{BackupDir, Finder};
 use muster_core::backup::StoreContents;
 use muster_core::config::Settings;
 use muster_core::decide::{Observed, tasks};
 use muster_core::types::Known;
-use muster_k3s::backup::store::{HeaderCache, Store};
-use muster_k3s::backup::{BackupDir, Finder};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::store::StoreError;

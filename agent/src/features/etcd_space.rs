@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use muster_backup::sizes::find_largest_kinds;
 use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
 use muster_core::feature::View;
 use muster_core::status::{KindSize, Status};
 use muster_core::types::{Instant, Known, brief, mebibytes};
 use muster_host::disk_free;
-use muster_k3s::backup::sizes::find_largest_kinds;
 use muster_k3s::vitals::etcd_metrics;
 use muster_policies::etcd_space::{Alarm, EtcdSpace, SpaceStep, Usage, is_enabled, is_watched};
 use muster_sys::edge::clock;

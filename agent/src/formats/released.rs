@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use muster_backup::pack;
 use muster_config::{Env, Flags};
 use muster_core::config::Settings;
 use muster_core::config::revisions::Revisions;
@@ -12,7 +13,6 @@ use muster_core::k3s::gate::GateLedger;
 use muster_core::ledger::{Data, Record};
 use muster_core::status::StatusSummary;
 use muster_core::types;
-use muster_k3s::backup::pack;
 use muster_k3s::settings::load;
 use muster_report::decisions::chain::{ChainFile, walk};
 use muster_sys::edge::fs;

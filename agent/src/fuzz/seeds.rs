@@ -79,7 +79,7 @@ fn ledgers() {
 
 #[test]
 fn backups() {
-    use muster_k3s::backup::{pack, snapshot};
+    use muster_backup::{pack, snapshot};
     keep("backup", "archive", &pack::testing::archive());
     let about = serde_json::to_string(&pack::testing::about("one", 5)).unwrap();
     keep("backup", "beginning", format!("muster-backup 1\n{about}\n").as_bytes());

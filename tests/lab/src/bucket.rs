@@ -485,15 +485,15 @@ fn listed(state: &State, prefix: &str, after: Option<&str>) -> Answer {
 mod tests {
     use std::collections::BTreeSet;
 
+    use muster_backup::rule::name;
+    use muster_backup::store::{ClaimResult, Store, StoredBackup};
+    use muster_backup::{BackupHeader, Reason};
     use muster_core::backup::{Restorer, Roster, folder};
     use muster_core::config::testing::restoring_store;
     use muster_core::config::{StoreService, StoreSettings};
     use muster_core::founding::testing::certificate;
     use muster_core::identity::BackupKey;
     use muster_core::types::{CaHash, ClusterId};
-    use muster_k3s::backup::rule::name;
-    use muster_k3s::backup::store::{ClaimResult, Store, StoredBackup};
-    use muster_k3s::backup::{BackupHeader, Reason};
     use muster_sys::edge::http::web::Web;
     use muster_sys::edge::store::StoreError;
 

@@ -35,7 +35,7 @@ use zeroize::Zeroizing;
 use super::discard::{self, Rename};
 use super::reset::wal;
 use crate::Paths;
-use crate::backup::bolt::{Bolt, BoltError};
+use crate::etcd::bolt::{Bolt, BoltError};
 
 const CONTAINERD: &str = "agent/containerd";
 const KUBELET: &str = "var/lib/kubelet";

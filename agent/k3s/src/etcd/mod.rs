@@ -1,6 +1,7 @@
 //! Clients for the local etcd's HTTP gateway: its status, keys, members and leader, snapshots, and k3s's bootstrap
 //! entries (the CAs and passwords that the servers share).
 
+pub mod bolt;
 pub mod bootstrap;
 pub mod learner;
 pub(super) mod parts;

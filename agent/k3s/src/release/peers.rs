@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::transfer::{AttemptError, MAX_DOWNLOAD_BYTES, Progress, STALL_TIMEOUT, unreadable, write_error};
-use crate::backup::exchange::CONNECTION_TIMEOUT;
+use muster_sys::edge::http::serve::TRANSFER_TIMEOUT;
 
 pub(super) const PATH: &str = "/k3s/";
 /// The name of this source in messages.
@@ -147,7 +147,7 @@ async fn download(
     // Completes when no chunk has arrived for `STALL_TIMEOUT`.
     let stall = async { while timeout(STALL_TIMEOUT, received.changed()).await.is_ok() {} };
 
-    let request = HttpRequest::anonymous(&place, CONNECTION_TIMEOUT, /* most_bytes: */ 4_096);
+    let request = HttpRequest::anonymous(&place, TRANSFER_TIMEOUT, /* most_bytes: */ 4_096);
     let answer = tokio::select! {
         answer = http.stream(&request, /* body: */ None, &mut write) => answer,
         () = stall => return Err(unreadable(&place, "the server has stopped sending")),

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use muster_backup::exchange;
 use muster_client::cli::runtime;
 use muster_core::config::Settings;
 use muster_core::status::{AgentKind, Status, StatusPeer};
-use muster_k3s::backup::exchange;
 use muster_sys::edge::http::Http;
 use tokio::task::JoinSet;
 

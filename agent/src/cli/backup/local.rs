@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail, ensure};
+use muster_backup::{BackupDir, BackupHeader, Manifest, PackError, pack};
 use muster_client::cli::context::Invocation;
 use muster_client::cli::runtime;
 use muster_core::backup::made_at;
 use muster_core::config::Settings;
 use muster_core::identity::BackupKey;
 use muster_core::status::StatusBackup;
-use muster_k3s::backup::{BackupDir, BackupHeader, Manifest, PackError, pack};
 use muster_sys::edge::fs;
 
 use super::{WORKER_REFUSAL, make_finder, open_store, read_contents};
@@ -129,7 +129,7 @@ fn choose_latest<'a>(
 
 #[cfg(test)]
 mod tests {
-    use muster_k3s::backup::pack::testing::{about, backup, key};
+    use muster_backup::pack::testing::{about, backup, key};
 
     use super::*;
 

@@ -1,11 +1,11 @@
 //! A rehearsal tries a change of the settings or of k3s's release in a sandbox, on a restored copy of the cluster.
 
 use anyhow::{Context, anyhow, bail};
+use muster_backup::rehearsal::Rehearsal;
+use muster_backup::{BackupDir, drill};
 use muster_client::cli::context::Invocation;
 use muster_client::cli::runtime;
 use muster_core::config::{K3sSettings, Settings};
-use muster_k3s::backup::rehearsal::Rehearsal;
-use muster_k3s::backup::{BackupDir, drill};
 use muster_k3s::release::Arch;
 use muster_k3s::release::fetch::{self, RunBinary, WantedBinary};
 use muster_sys::edge::systemd;

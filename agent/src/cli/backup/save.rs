@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use anyhow::Context;
+use muster_backup::Reason;
 use muster_client::cli::context::Invocation;
 use muster_client::cli::{DONE, print_json, saved_backup};
 use muster_core::config::Settings;
-use muster_k3s::backup::Reason;
 
 use super::local::LocalBackup;
 use super::{MadeBackup, make_backup, print_summary};

@@ -1,9 +1,9 @@
 //! The warnings that backup and restore commands print about the data in volumes, which no backup contains.
 
+use muster_backup::Manifest;
 use muster_client::cli::context::Invocation;
 use muster_core::config::Settings;
 use muster_core::types::brief;
-use muster_k3s::backup::Manifest;
 
 use super::local::LocalBackup;
 

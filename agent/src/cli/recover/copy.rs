@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use muster_backup::store::Store;
 use muster_client::cli::runtime;
 use muster_core::backup::{HEARTBEAT_SILENCE, Heartbeat};
-use muster_k3s::backup::store::Store;
 use muster_sys::edge::clock;
 
 /// Whether the restored cluster is a copy, because the original still runs or the store is read-only here. `recent`

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail, ensure};
+use muster_backup::{BackupHeader, Manifest};
 use muster_client::cli::context::Invocation;
 use muster_client::cli::terminal::screen::Detail;
 use muster_client::cli::user_data::new_machine::TOKEN_FILE;
@@ -22,7 +23,6 @@ use muster_core::gossip::WantedRole;
 use muster_core::identity::token;
 use muster_core::types::{Secret, server_url};
 use muster_k3s::Paths;
-use muster_k3s::backup::{BackupHeader, Manifest};
 use muster_k3s::config::config_file::find_deciding_argument;
 use muster_k3s::config::own::operators_files;
 use muster_k3s::config::permanent::Permanent;

@@ -2,6 +2,7 @@
 //! and rolls the change out as a new revision.
 
 use anyhow::{Context, anyhow, ensure};
+use muster_backup::rehearsal::Rehearsal;
 use muster_client::cli::context::{Invocation, require_root};
 use muster_client::cli::order::reserve_stdout;
 use muster_client::cli::status::current;
@@ -17,7 +18,6 @@ use muster_core::order::{OrderId, OrderKind, Receipt, State};
 use muster_core::status::Status;
 use muster_core::types::CaHash;
 use muster_k3s::Paths;
-use muster_k3s::backup::rehearsal::Rehearsal;
 use muster_policies::revisions::receipt::Overview;
 use muster_sys::edge::clock;
 

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
+use muster_backup::store::Store;
 use muster_client::cli::{output, runtime};
 use muster_config::Loaded;
 use muster_config::files::file_kinds::path_of;
 use muster_k3s::Paths;
-use muster_k3s::backup::store::Store;
 use muster_sys::edge::fs;
 
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+use muster_backup::snapshot;
 use muster_core::config::{BinarySource, Settings};
 use muster_core::decide::gate::{may_start, may_start_watched};
 use muster_core::decide::testing::address;
@@ -10,7 +11,6 @@ use muster_core::k3s::K3sRole;
 use muster_core::k3s::gate::GateLedger;
 use muster_core::ledger::Record;
 use muster_core::types::Known;
-use muster_k3s::backup::snapshot;
 use muster_k3s::config::started::Started;
 use muster_k3s::data::reset;
 use muster_k3s::probe::gate_facts;

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::time::Duration;
 
+use muster_backup::pack::{self, BackupHeader, Manifest};
+use muster_backup::{BackupDir, snapshot};
 use muster_core::backup::made_at;
 use muster_core::decide::recover::RecoverRequest;
 use muster_k3s::CaBundle;
-use muster_k3s::backup::pack::{self, BackupHeader, Manifest};
-use muster_k3s::backup::{BackupDir, snapshot};
 use muster_k3s::data::reset::snapshot_path;
 use muster_sys::edge::clock;
 

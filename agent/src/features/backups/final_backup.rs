@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use muster_backup::Reason;
 use muster_core::control_loop::Outcome;
 use muster_core::feature::View;
 use muster_core::founding::Certificate;
 use muster_core::types::{Rule, recovery};
-use muster_k3s::backup::Reason;
 use muster_policies::backups::final_backup::Stage;
 use muster_policies::backups::{Backups, FailedAttempt, FinalBackupSeen, FinalStep};
 use muster_sys::edge::clock;

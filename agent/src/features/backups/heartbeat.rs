@@ -6,10 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_backup::store::{HeaderCache, Store};
 use muster_core::backup::{FolderRole, HEARTBEAT_SILENCE, Roster};
 use muster_core::founding::Certificate;
 use muster_core::types::{ClusterId, Instant, Rule, Why};
-use muster_k3s::backup::store::{HeaderCache, Store};
 use muster_sys::edge::clock;
 use muster_sys::edge::store::{StoreError, failed};
 use tokio::sync::watch;

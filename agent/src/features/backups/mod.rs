@@ -11,6 +11,8 @@ mod worker;
 use std::path::Path;
 use std::sync::Arc;
 
+use muster_backup::store::Store;
+use muster_backup::{BackupDir, BackupHeader, BackupMaker, drill, exchange};
 use muster_config::K3S_TCP_PORTS;
 use muster_config::sources::revision;
 use muster_core::config::Settings;
@@ -22,8 +24,6 @@ use muster_core::gossip::{BackupClaim, BackupData, Claim, WantedRole};
 use muster_core::ledger::Record;
 use muster_core::status::{Status, StatusBackup};
 use muster_core::types::{ClusterId, Known, Rule, Why, recovery};
-use muster_k3s::backup::store::Store;
-use muster_k3s::backup::{BackupDir, BackupHeader, BackupMaker, drill, exchange};
 use muster_policies::backups::{
     BackupStep, Backups, BackupsSeen, RoutineStep, build_roster, warn_not_stored, writes_heartbeat,
 };
@@ -380,14 +380,14 @@ mod stories;
 
 #[cfg(test)]
 mod tests {
+    use muster_backup::pack::testing::{about, backup};
+    use muster_backup::rule;
     use muster_core::backup::made_at;
     use muster_core::config::StoreSettings;
     use muster_core::config::testing::{restoring_store, settings};
     use muster_core::decide::testing::{peer, server};
     use muster_core::feature::Features;
     use muster_core::founding::testing::certificate;
-    use muster_k3s::backup::pack::testing::{about, backup};
-    use muster_k3s::backup::rule;
     use muster_sys::edge::fs;
     use muster_sys::edge::systemd::Systemd;
 

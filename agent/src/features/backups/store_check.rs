@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_backup::store::Store;
 use muster_core::backup::StoreCheck;
 use muster_core::config::StoreSettings;
 use muster_core::types::Instant;
-use muster_k3s::backup::store::Store;
 use muster_policies::backups::BackupsSeen;
 use muster_sys::edge::clock;
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use muster_backup::{BackupDir, drill, pack, snapshot};
 use muster_core::backup::{DAY, made_at};
 use muster_core::config::testing::{VARIABLES, restoring_store};
 use muster_core::config::{HealingMode, Settings, StoreSettings};
@@ -15,7 +16,6 @@ use muster_core::founding::testing::certificate;
 use muster_core::gossip::{BackupClaim, Claim};
 use muster_core::ledger::Record;
 use muster_core::types::Known;
-use muster_k3s::backup::{BackupDir, drill, pack, snapshot};
 use muster_k3s::config::spec::Passwords;
 use muster_policies::backups::Backups;
 use muster_sys::edge::clock;

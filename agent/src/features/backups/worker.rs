@@ -5,12 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail};
+use muster_backup::dir::verify_backup;
+use muster_backup::{BackupMaker, Finder, Reason, drill, exchange, pack};
 use muster_core::backup::FolderRole;
 use muster_core::config::Settings;
 use muster_core::founding::Certificate;
 use muster_core::types::{ClusterId, Rule};
-use muster_k3s::backup::dir::verify_backup;
-use muster_k3s::backup::{BackupMaker, Finder, Reason, drill, exchange, pack};
 use muster_k3s::service::logtext;
 use muster_policies::backups::RoutineStep;
 use muster_sys::edge::systemd::Init;

@@ -1,8 +1,8 @@
 //! etcd has much data, is full, or has a fragmented file.
 
+use muster_backup::snapshot::testing::snapshot;
 use muster_core::decide::{Act, Observed};
 use muster_core::ledger::Record;
-use muster_k3s::backup::snapshot::testing::snapshot;
 use muster_policies::etcd_space::EtcdSpace;
 use muster_sys::edge::http::HttpResponse;
 use serde_json::{Value, json};

@@ -128,4 +128,4 @@ pub const INTERNAL: &[&str] = &[
 ];
 
 /// The file that is meant where several types have one name, and the file that uses it has none of them.
-pub const AMBIGUOUS: &[(&str, &str)] = &[("Reason", "k3s/src/backup/pack.rs")];
+pub const AMBIGUOUS: &[(&str, &str)] = &[("Reason", "backup/src/pack.rs")];

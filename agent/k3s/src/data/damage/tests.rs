@@ -1,5 +1,5 @@
 use super::*;
-use crate::backup::bolt::{BoltBucket, Writer};
+use crate::etcd::bolt::{BoltBucket, Writer};
 
 const ALL: Scope =
     Scope { is_member_server: true, reads_large_files: true, is_ready: false, has_crashed: true };

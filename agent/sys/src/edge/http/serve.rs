@@ -22,6 +22,8 @@ use crate::edge::task::{Task, spawn};
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The usual `timeout` for [`HttpServer::start`], which is enough for a small response.
 pub const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest transfer of a backup or a binary between machines, whatever its size.
+pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1_800);
 const REQUEST_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most connections at one time. Others wait in the kernel.
 const MAX_CONNECTIONS: usize = 32;

@@ -30,10 +30,10 @@ use super::dir::verify_backup;
 use super::pack::{self, BackupHeader, Manifest, Reason};
 use super::store::Store;
 use super::{BackupDir, rule, snapshot};
-use crate::Paths;
-use crate::config::memory_reserve;
-use crate::etcd::EtcdReader;
-use crate::passwords::PasswordHistory;
+use muster_k3s::Paths;
+use muster_k3s::config::memory_reserve;
+use muster_k3s::etcd::EtcdReader;
+use muster_k3s::passwords::PasswordHistory;
 
 const DATABASE: &str = "server/db/etcd/member/snap/db";
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -78,7 +78,7 @@ impl BackupMaker {
         Some(Self {
             backup_dir: BackupDir::new(&settings.state_dir),
             paths: Paths::of(settings),
-            api: SocketAddr::new(crate::loopback(&settings.k3s.service_cidr), 6443),
+            api: SocketAddr::new(muster_k3s::loopback(&settings.k3s.service_cidr), 6443),
             key,
             cluster: settings.cluster.clone(),
             name: name.to_owned(),

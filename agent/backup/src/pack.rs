@@ -26,7 +26,7 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
-use crate::passwords::PasswordHistory;
+use muster_k3s::passwords::PasswordHistory;
 
 const MAGIC: &str = "muster-backup 1\n";
 /// Longest second line.
@@ -617,7 +617,7 @@ mod tests {
     #[test]
     #[ignore = "needs python3-cryptography"]
     fn a_backup_opens_without_muster() {
-        let page = include_str!("../../../../docs/development/formats.md");
+        let page = include_str!("../../../docs/development/formats.md");
         let reader = page.split("```python\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
         let directory = tempfile::tempdir().unwrap();
         let (path, token) = (directory.path().join("one"), directory.path().join("token"));

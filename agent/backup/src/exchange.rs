@@ -18,14 +18,12 @@ use hyper::{Method, Request, Response, StatusCode};
 use muster_core::identity::BackupKey;
 use muster_sys::edge::clock;
 use muster_sys::edge::http::challenge::{self, Challenges};
-use muster_sys::edge::http::serve::{Body, Handler, respond_now, response};
+use muster_sys::edge::http::serve::{Body, Handler, TRANSFER_TIMEOUT, respond_now, response};
 use muster_sys::edge::http::{Credentials, Http, HttpRequest};
 
 use super::BackupDir;
 
 pub const PATH: &str = "/backups/";
-/// Longest transfer, whatever its size.
-pub const CONNECTION_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// Bytes between two checks of the free disk space.
 const CHECK_EVERY_BYTES: u64 = 64 << 20;
 /// The rate limit of a download, because etcd uses the same disk.
@@ -131,7 +129,7 @@ pub async fn fetch(
     };
     let credentials = Credentials::Proof(&proof);
     let request =
-        HttpRequest { credentials, ..HttpRequest::anonymous(&url, CONNECTION_TIMEOUT, MAX_ERROR_BODY_BYTES) };
+        HttpRequest { credentials, ..HttpRequest::anonymous(&url, TRANSFER_TIMEOUT, MAX_ERROR_BODY_BYTES) };
     let answer = http.stream(&request, /* body: */ None, &mut write).await?;
     anyhow::ensure!(answer.status == 200, "{url} answers {}: {}", answer.status, answer.excerpt());
     Ok(to.sync_all()?)
@@ -157,7 +155,7 @@ mod tests {
         backup(&scratch.path().join("one"), &said, token, 300_000);
         backup_dir.put(&said.id, &scratch.path().join("one")).unwrap();
         let answers = request_handler(backup_dir, Some(key(token)));
-        let served = HttpServer::start(([127, 0, 0, 1], 0).into(), answers, CONNECTION_TIMEOUT);
+        let served = HttpServer::start(([127, 0, 0, 1], 0).into(), answers, TRANSFER_TIMEOUT);
         let at = served.address().await;
         let http = Http::new();
         let file = |name: &str| other.path().join(name);

@@ -22,7 +22,6 @@ use muster_sys::edge::{clock, fs};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::bolt::BoltError;
 use super::pack::{self, PackError, SNAPSHOT};
 use super::rehearsal::{Rehearsal, SENTINEL_ARGUMENT};
 use super::sandbox_flags::SandboxFlags;
@@ -32,12 +31,13 @@ use super::sandbox_lock::lock_sandbox;
 use super::snapshot::SnapshotError;
 use super::verify::verify_database;
 use super::{Finder, snapshot};
-use crate::config::place;
-use crate::config::render::{UNSET_VARIABLES, WantedFile, unit_path};
-use crate::etcd::bootstrap;
-use crate::passwords::PasswordHistory;
-use crate::service::logtext;
-use crate::{Paths, loopback};
+use muster_k3s::config::place;
+use muster_k3s::config::render::{UNSET_VARIABLES, WantedFile, unit_path};
+use muster_k3s::etcd::bolt::BoltError;
+use muster_k3s::etcd::bootstrap;
+use muster_k3s::passwords::PasswordHistory;
+use muster_k3s::service::logtext;
+use muster_k3s::{Paths, loopback};
 
 /// The drill's service. Its name must not begin with `k3s`, or k3s's own scripts would treat it as theirs.
 pub const SERVICE: &str = "muster-drill";

@@ -4,7 +4,8 @@
 //! A serving server takes a snapshot, checks it, and packs it into its backup directory. It then announces the
 //! backup in its claim. Other machines fetch a copy, and announce that too.
 
-pub mod bolt;
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
+
 pub mod dir;
 pub mod drill;
 pub mod exchange;

@@ -13,7 +13,7 @@ use muster_core::types::CollectMap;
 use serde_json::Value;
 
 use super::sandbox_flags::PROVIDER;
-use crate::config::config_file::read_mapping;
+use muster_k3s::config::config_file::read_mapping;
 
 const API_SERVER: &str = "kube-apiserver-arg";
 /// The flags that can be rehearsed, because they need no kubelet, and none of the machine's files or networks.

@@ -14,11 +14,11 @@ use std::time::Duration;
 use muster_sys::edge::fs::{self, FsError};
 use muster_sys::edge::protobuf::{Field, take_field};
 
-use super::bolt::{Bolt, BoltBucket, BoltError, TreeWriter, Writer};
 use super::host_paths::require_directory;
 use super::pack::HashingReader;
-use crate::etcd::bootstrap::{self, Entries};
-use crate::secrets::key_file::ENCRYPTED;
+use muster_k3s::etcd::bolt::{Bolt, BoltBucket, BoltError, TreeWriter, Writer};
+use muster_k3s::etcd::bootstrap::{self, Entries};
+use muster_k3s::secrets::key_file::ENCRYPTED;
 
 const CHECKSUM_BYTES: u64 = 32;
 /// The length of a revision as a key: 8 bytes for its number, `_`, and 8 for its position within the transaction.
@@ -538,7 +538,7 @@ pub mod testing {
         )
         .unwrap();
         for name in ["auth", "key", "members", "meta"] {
-            let mut tree = writer.bucket(&super::super::bolt::testing::named(name));
+            let mut tree = writer.bucket(&muster_k3s::etcd::bolt::testing::named(name));
             if name == "key" {
                 for (at, (key, value)) in changes.iter().enumerate() {
                     let mut revision = (at as u64 + 2).to_be_bytes().to_vec();

@@ -18,11 +18,11 @@ use serde_json::{Value, json};
 
 use super::pack::Manifest;
 use super::snapshot::Encryption;
-use crate::Paths;
-use crate::config::config_file::musters_keys;
-use crate::config::render::WantedFile;
-use crate::config::{held, own};
-use crate::secrets::{encryption, key_file};
+use muster_k3s::Paths;
+use muster_k3s::config::config_file::musters_keys;
+use muster_k3s::config::render::WantedFile;
+use muster_k3s::config::{held, own};
+use muster_k3s::secrets::{encryption, key_file};
 
 const API_ARG: &str = "kube-apiserver-arg";
 pub(super) const PROVIDER: &str = "encryption-provider-config";

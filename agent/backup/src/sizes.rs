@@ -8,8 +8,8 @@ use std::path::Path;
 
 use muster_core::status::KindSize;
 
-use super::bolt::{Bolt, BoltError};
 use super::snapshot::{key_of, kind};
+use muster_k3s::etcd::bolt::{Bolt, BoltError};
 
 const MAX_KINDS: usize = 3;
 
