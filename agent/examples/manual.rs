@@ -16,13 +16,13 @@ fn main() -> anyhow::Result<()> {
     let dir = std::env::args_os().nth(1).map(PathBuf::from).context("usage: manual DIR")?;
     let man = dir.join("man");
     std::fs::create_dir_all(&man).with_context(|| format!("make {}", man.display()))?;
-    clap_mangen::generate_to(muster::cli::command(), &man).context("write the manual pages")?;
+    clap_mangen::generate_to(muster_cli::command(), &man).context("write the manual pages")?;
     std::fs::write(man.join("muster-rules.7"), rules()?).context("write the page of the rules")?;
     let shells = [(Shell::Bash, "bash"), (Shell::Zsh, "zsh"), (Shell::Fish, "fish")];
     for (shell, name) in shells {
         let to = dir.join("completions").join(name);
         std::fs::create_dir_all(&to).with_context(|| format!("make {}", to.display()))?;
-        clap_complete::generate_to(shell, &mut muster::cli::command(), "muster", &to)
+        clap_complete::generate_to(shell, &mut muster_cli::command(), "muster", &to)
             .with_context(|| format!("write the completions for {name}"))?;
     }
     Ok(())

@@ -1,7 +1,10 @@
-//! The `muster` binary: see the library for everything.
+//! The `muster` binary. `docs/development/how-it-works.md` is a tour of the crates behind it.
 
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    muster::cli::main()
+    if let Some(commit) = option_env!("MUSTER_COMMIT") {
+        muster_daemon::commit::set(commit);
+    }
+    muster_cli::main()
 }

@@ -31,11 +31,11 @@ fn the_version_names_the_commit_only_where_no_released_program_reads_it() {
     let printed = |line: &str| run(&mut muster(directory.path(), line)).1;
     let plain = format!("muster {}", env!("CARGO_PKG_VERSION"));
     assert_eq!(printed("--version"), format!("{plain}\n"));
-    let commit = muster::COMMIT.map(|commit| format!(" (commit {commit})")).unwrap_or_default();
+    let commit = option_env!("MUSTER_COMMIT").map(|commit| format!(" (commit {commit})")).unwrap_or_default();
     assert_eq!(printed("version"), format!("{plain}{commit}\n"));
     let json: serde_json::Value = serde_json::from_str(&printed("version --output json")).unwrap();
     assert_eq!(json["version"], env!("CARGO_PKG_VERSION"));
-    assert_eq!(json["commit"].as_str(), muster::COMMIT);
+    assert_eq!(json["commit"].as_str(), option_env!("MUSTER_COMMIT"));
 }
 
 #[test]

@@ -10,7 +10,7 @@ from collections.abc import Callable
 TREE = pathlib.Path(__file__).resolve().parents[2]
 # A function as rustfmt writes it: indentation, signature, body.
 FUNCTION = re.compile(r"^( *)((?:pub(?:\(.*\))? )?(?:async )?fn (?:[^{;]|; )*)\{\n((?s:.*?))^\1\}$", re.M)
-CRATE_ROOT = re.compile(r"agent/(\w+/)?src/lib\.rs")
+CRATE_ROOT = re.compile(r"agent/\w+/src/lib\.rs")
 
 
 def switch_body(name: str, body: str) -> str:

@@ -4,3 +4,6 @@
 
 pub mod access;
 pub mod cli;
+
+// For the macros in `cli/macros.rs`, which `muster-cli` includes, too.
+use self::cli::{output, terminal};

@@ -1,4 +1,4 @@
-//! Entry points of the fuzzer into gossip: see `agent/src/fuzz.rs`.
+//! Entry points of the fuzzer into gossip: see `tests/contracts/src/fuzz.rs`.
 
 pub(crate) mod tape;
 

@@ -1,6 +1,6 @@
-//! Muster's features: everything that it decides beyond cluster membership. Each folder is one
+//! The policies of Muster's features: everything that it decides beyond cluster membership. Each folder is one
 //! [`muster_core::feature::Feature`], and imports no other. A feature only decides. Its driver, which reads the
-//! facts and performs the steps, has the same name in `agent/src/features/`.
+//! facts and performs the steps, has the same name in `agent/drivers/src/`.
 //!
 //! Like the core, this crate touches no file, socket, process or clock.
 

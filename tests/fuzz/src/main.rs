@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use libfuzzer_sys::fuzz_target;
-use muster::fuzz::{TARGETS, Target};
+use muster_contracts::fuzz::{TARGETS, Target};
 
 /// Counts the allocated bytes, and their peak since the last query.
 struct Counting;

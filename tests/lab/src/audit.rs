@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
-use muster::footprint::api::list_writes;
+use muster_contracts::footprint::api::list_writes;
 use muster_core::footprint::{Field, Request};
 use serde::Deserialize;
 use serde_json::Value;

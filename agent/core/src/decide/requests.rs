@@ -1,8 +1,12 @@
-//! How long an operator's request is valid. An expired request is deleted, so that it cannot take effect
-//! unexpectedly later.
+//! An operator's requests: their files, and how long each is valid. An expired request is deleted, so that it
+//! cannot take effect unexpectedly later.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::AnnulRequest;
 use super::adoption::AdoptRequest;
+use super::heal::{DrillRequest, LeaveRequest};
 use super::recover::{FoldRequest, RecoverRequest};
 use crate::founding::OpenRequest;
 use crate::ledger::{Data, Record};
@@ -11,6 +15,37 @@ use crate::types::{Instant, MusterProgress, Pause, Upgrade};
 
 /// How long a request to discard data is valid, in seconds.
 const REQUEST_LIFETIME: u64 = 300;
+
+/// A request that a command leaves for the service, in a file of its own.
+pub trait Request: Serialize + DeserializeOwned {
+    const FILE_NAME: &'static str;
+    /// Shown if the file is unreadable.
+    const ADVICE: &'static str;
+}
+
+/// Implements [`Request`] for each line of the form `Type: "file name", "advice";`.
+macro_rules! requests {
+    ($($of:ty: $file:literal, $advice:literal;)*) => {
+        $(impl Request for $of {
+            const FILE_NAME: &'static str = $file;
+            const ADVICE: &'static str = $advice;
+        })*
+    };
+}
+
+requests! {
+    AnnulRequest: "annul.json", "nothing is annulled; run the command again: muster founding annul";
+    OpenRequest: "open-founding.json", "no cluster is created; run the command again: muster founding open";
+    LeaveRequest: "leave.json", "run the command again: muster leave --yes, or muster leave --cancel";
+    RecoverRequest: "recover.json", "nothing is done for it, and the file is kept; run the command again, or delete the file";
+    FoldRequest: "fold.json", "nothing is done for it, and the file is kept; run the command again, or delete the file";
+    Pause: "pause.json", "run the command again: muster pause, or muster resume";
+    AdoptRequest: "adopt.json", "run the command again: muster adopt";
+    // A drill simulates a failure. It needs no advice, because it simply ends if its file is unreadable.
+    DrillRequest: "drill.json", "";
+    Upgrade: "upgrade.json", "nothing is upgraded for it; run the command again: muster upgrade k3s";
+    MusterProgress: "muster-upgrade.json", "delete the file: this machine asks the servers again";
+}
 
 /// The moment at which a request is read.
 #[derive(Debug, Clone, Copy)]

@@ -526,7 +526,7 @@ fn write_branch(writer: &mut Writer, children: &[WrittenPage]) -> Result<Written
 }
 
 #[cfg(any(test, feature = "testing"))]
-pub(super) mod testing {
+pub mod testing {
     use super::*;
 
     /// A bucket with this name, as a template for the writer.

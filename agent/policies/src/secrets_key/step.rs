@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use muster_core::decide::admission::Operation;
-use muster_core::decide::requests::{Expires, ReadAt};
+use muster_core::decide::requests::{Expires, ReadAt, Request};
 use muster_core::feature::{Declaration, Guard, LogEntry, Retry, Step};
 use muster_core::ledger::Record;
 use muster_core::types::{KeyState, KeyStep, Rule};
@@ -14,6 +14,11 @@ use serde::{Deserialize, Serialize};
 pub struct KeysRequest {
     /// The state of the keys when the request was made.
     pub from: KeyState,
+}
+
+impl Request for KeysRequest {
+    const FILE_NAME: &'static str = "secrets.json";
+    const ADVICE: &'static str = "run the command again: muster secrets rotate";
 }
 
 impl Expires for KeysRequest {

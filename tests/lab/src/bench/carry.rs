@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use muster::balance::{CheckResult, Pool, Proxy};
+use muster_daemon::balance::{CheckResult, Pool, Proxy};
 use serde_json::{Value, json};
 
 use super::{median, rounded};

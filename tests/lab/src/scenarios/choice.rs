@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn a_change_brings_the_scenarios_of_its_feature_and_a_page_brings_none() {
-        let chosen = choose(&samples(), &["agent/src/features/address/mod.rs", "docs/backups.md"], 1);
+        let chosen = choose(&samples(), &["agent/drivers/src/address/mod.rs", "docs/backups.md"], 1);
 
         let for_change = chosen.iter().filter(|one| one.changed.is_some());
         assert_eq!(Vec::from_iter(for_change.map(|one| one.scenario.feature())), ["address"; 20]);

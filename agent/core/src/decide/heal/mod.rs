@@ -8,7 +8,7 @@
 //!
 //! Once a cluster exists, coordination is Kubernetes' own: one server holds the Lease `kube-system/muster`
 //! and alone removes, promotes and demotes, one change at a time. That server is the healer, and such a change
-//! is a remedy. This module only decides. The binary's `engine` performs the remedy.
+//! is a remedy. This module only decides. The daemon's `engine` performs the remedy.
 
 mod census;
 mod choose;

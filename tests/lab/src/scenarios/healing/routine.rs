@@ -206,7 +206,7 @@ fn survives_damage(ctx: &mut Context, server: &Host) -> Result<()> {
     /// Without these the agent knows neither its token nor its settings.
     const NEEDED: [&str; 2] = ["k3s-adopted.json", "next-token.json"];
     let names = || {
-        muster::engine::state_files::names(&muster::features::list())
+        muster_daemon::engine::state_files::names(&muster_drivers::list())
             .into_iter()
             .filter(|name| !NEEDED.contains(name))
     };

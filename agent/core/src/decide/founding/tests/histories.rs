@@ -1,6 +1,6 @@
 //! Seeded histories of the shipped rules.
 //!
-//! Replay a failing history event by event with `MUSTER_SEED=<seed> cargo test -p muster
+//! Replay a failing history event by event with `MUSTER_SEED=<seed> cargo test -p muster-core
 //! founding::tests::histories::one -- --nocapture`.
 
 use std::collections::BTreeMap;

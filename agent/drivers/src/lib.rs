@@ -1,0 +1,62 @@
+//! The drivers, which do the I/O of Muster's features. Each module reads the facts for, and performs the steps of,
+//! the pure feature with the same name in `muster-policies`. No driver imports another.
+
+#![cfg_attr(not(test), deny(clippy::disallowed_types))]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
+
+mod add_ons;
+pub mod address;
+mod admin_binding;
+mod backups;
+mod consent;
+mod etcd_space;
+mod failover;
+mod host_upkeep;
+mod k3s_upgrade;
+mod leftovers;
+mod local_volumes;
+pub mod muster_upgrade;
+mod node_pools;
+mod node_protection;
+pub mod occupant;
+mod passwords;
+mod pod_tests;
+mod pruning;
+pub mod reboots;
+mod removals;
+pub mod revisions;
+mod secrets_key;
+mod stranded_pods;
+mod token;
+
+use muster_daemon::engine::DriverList;
+
+pub fn list() -> DriverList {
+    DriverList::new(muster_policies::list())
+        .with::<revisions::RevisionDriver>()
+        .with::<k3s_upgrade::UpgradeDriver>()
+        .with::<secrets_key::KeysDriver>()
+        .with::<passwords::PasswordDriver>()
+        .with::<etcd_space::SpaceDriver>()
+        .with::<muster_upgrade::MusterDriver>()
+        .with::<reboots::RebootDriver>()
+        .with::<backups::BackupDriver>()
+        .with::<address::AddressDriver>()
+        .with::<host_upkeep::UpkeepDriver>()
+        .with::<failover::FailoverDriver>()
+        .with::<token::TokenDriver>()
+        .with::<admin_binding::BindingDriver>()
+        .with::<removals::RemovalDriver>()
+        .with::<local_volumes::VolumeDriver>()
+        .with::<add_ons::AddOnDriver>()
+        .with::<stranded_pods::StrandedPodDriver>()
+        .with::<pod_tests::PodTestDriver>()
+        .with::<pruning::PruningDriver>()
+        .with::<leftovers::LeftoverDriver>()
+        .with::<node_protection::ProtectionDriver>()
+        .with::<node_pools::PoolDriver>()
+        .with::<consent::ConsentDriver>()
+}
+
+#[cfg(test)]
+mod tests;
