@@ -29,6 +29,7 @@ pub mod loss;
 mod member;
 pub mod new_settings;
 mod observed;
+pub(crate) mod open_vxlan;
 mod parked;
 pub mod pause;
 pub(crate) mod plan;

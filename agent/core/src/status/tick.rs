@@ -41,6 +41,7 @@ pub fn status(
         .iter()
         .flat_map(StatusPause::reasons)
         .chain(crate::decide::warnings::of_machine(seen))
+        .chain(crate::decide::open_vxlan::warn_member(seen, settings))
         .chain(crate::decide::warn_of_dead_seeds(seen, settings))
         .collect();
     // A parked status supplies the names, the reasons, and empty values for the fields that the engine adds.

@@ -145,9 +145,10 @@ impl RealWorld {
         let own = self.node.address;
         seen.address_shared_with =
             find_peers_at_same_address(&self.peers.duplicates.hashes, &self.node.name, own, peers);
-        if record.data == Data::None {
-            // If the interfaces cannot be listed, the node's own address counts as exposed.
-            seen.public_address = netif::find_public_address(own).unwrap_or(Some(own));
+        if !self.settings.k3s.is_flannel_backend_explicit {
+            // If the interfaces cannot be listed, a new machine counts as exposed.
+            let if_unknown = (record.data == Data::None).then_some(own);
+            seen.public_address = netif::find_public_address(own).unwrap_or(if_unknown);
         }
         self.k3s.report_foreign_k3s(record, &mut seen);
         let peer_claims = || peers.peers.values().map(|peer| &peer.claim);

@@ -9,11 +9,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::{alone, api, founders, restore};
-use crate::config::discovery::{InstanceFilter, is_public};
+use crate::config::discovery::InstanceFilter;
 use crate::config::{FoundingMode, Settings};
 use crate::database::Keys;
 use crate::decide::facts::{Neighbours, SourceSeen};
 use crate::decide::observed::Observed;
+use crate::decide::open_vxlan;
 use crate::decide::plan::{Plan, WAITING_TICK, waits};
 use crate::decide::ready::{explain_missing_binary, explain_unprepared_host};
 use crate::decide::rules::{MachineRule, RuleResult, run_until_plan};
@@ -302,13 +303,10 @@ fn api_may_have_a_cluster(seen: &Observed, settings: &Settings) -> Option<RuleRe
     wait_in_phase(Phase::Seeking, why)
 }
 
-/// Refuses to create a cluster with the default VXLAN on a public address, where anybody could send packets into
-/// the pod network. WireGuard needs another port and a kernel module on every machine, so the operator chooses. A
-/// cluster that is restored or continued keeps its backend.
+/// A cluster that is restored or continued keeps its backend.
 fn vxlan_would_be_public(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
-    let node_address = seen.node.address;
-    let address = if is_public(node_address) { node_address } else { seen.host.public_address? };
-    if settings.k3s.is_flannel_backend_explicit || seen.record.data != Data::None {
+    let address = open_vxlan::find_exposed_address(seen, settings)?;
+    if seen.record.data != Data::None {
         return None;
     }
     let has_cluster_in_database = seen.database.yes().is_some_and(|database| database.keys == Keys::Saved);
@@ -318,14 +316,7 @@ fn vxlan_would_be_public(seen: &Observed, settings: &Settings) -> Option<RuleRes
     {
         return None;
     }
-
-    let detail = format!(
-        "no cluster is created, because {address} is a public address, and anybody who reaches it could send \
-         packets into the default pod network"
-    );
-    let next = "set k3s.flannel-backend = \"wireguard-native\" on every machine, and open UDP 51820-51821. Only if \
-                a firewall admits UDP 8472 from the nodes alone, set it to \"vxlan\". Then restart Muster";
-    wait_in_phase(Phase::Seeking, Why::new(Rule::VxlanPublic, detail, next))
+    wait_in_phase(Phase::Seeking, open_vxlan::explain_no_founding(address))
 }
 
 fn host_is_not_ready(seen: &Observed, _: &Settings) -> Option<RuleResult> {

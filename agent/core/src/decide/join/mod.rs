@@ -126,6 +126,7 @@ fn plan_newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate
     }
     if let Some(why) = take_over::explain_membership_freeze(seen)
         .or_else(|| shared_settings::explain_missing_settings(seen.view()))
+        .or_else(|| super::open_vxlan::find_join_blocker(seen, settings))
     {
         return waits(Phase::Joining, why, WAITING_TICK);
     }

@@ -445,8 +445,8 @@ rules! {
             | r#"only if there is no cluster: set `founding = "auto"`"#;
         VxlanPublic "vxlan-public" Person:
             "this machine has a public address, and `k3s.flannel-backend` is not set. The default, VXLAN, has [neither authentication nor encryption](security.md#the-pod-network)"
-            | "creates no cluster, but joins or restores one"
-            | r#"on every machine, set `k3s.flannel-backend = "wireguard-native"` and restart Muster. Set it to `"vxlan"` only behind a firewall that admits UDP 8472 from the nodes alone"#;
+            | "neither creates a cluster nor joins one, but restores one. A member keeps running"
+            | r#"for a new cluster, set `k3s.flannel-backend = "wireguard-native"` on every machine, and restart Muster. Only behind a firewall that admits UDP 8472 from the nodes alone, set it to `"vxlan"`: in a running cluster with `muster config set`"#;
         BackupsFound "backups-found" Either:
             "no machine that answers knows a cluster, and the [bucket](backups.md#after-the-loss-of-every-machine) has backups of one with this name and token"
             | "creates no new cluster; joins as soon as a machine of the old one answers"

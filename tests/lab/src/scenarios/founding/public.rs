@@ -1,15 +1,22 @@
-//! New clusters on public addresses. The lab's switch has no way out.
+//! Machines with public addresses. The lab's switch has no way out.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use crate::conf;
 use crate::scenarios::{Context, Scenario};
 
-pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "public-address",
-    "with a public address next to the private one, muster up chooses WireGuard; without that module it waits for a choice",
-    choose_backend,
-)];
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "public-address",
+        "with a public address next to the private one, muster up chooses WireGuard; without that module it waits for a choice",
+        choose_backend,
+    ),
+    Scenario::new(
+        "public-address-joins",
+        "a machine with a public address joins a cluster with the default VXLAN only once the operator has chosen it",
+        join_after_choice,
+    ),
+];
 
 const ADDRESS: &str = "203.0.113.1";
 
@@ -45,5 +52,30 @@ fn choose_backend(ctx: &mut Context) -> Result<()> {
     host.shell(&up)?;
     let config = ctx.until("k3s is configured", 60, || Ok(host.k3s_config()))?;
     ensure!(config.contains("wireguard-native"), "k3s does not get WireGuard: {config}");
+    Ok(())
+}
+
+fn join_after_choice(ctx: &mut Context) -> Result<()> {
+    let mut lab = ctx.cluster().default_waits().up()?;
+    let server = lab.hosts[0].clone();
+    let newcomer = ctx.add_host(&mut lab, 2, "node2")?;
+    let token = newcomer.read(conf::TOKEN_FILE).context("the new machine has no token")?;
+    // Without a token, Muster waits until the address is there.
+    std::fs::remove_file(newcomer.path(conf::TOKEN_FILE))?;
+    newcomer.start()?;
+    lab.booted(std::slice::from_ref(&newcomer), ctx.limit(30))?;
+    newcomer.shell(&format!("ip address add {ADDRESS}/24 dev host0"))?;
+    newcomer.write(conf::DROP_IN, format!("node-ip = \"{}\"\n", newcomer.address()))?;
+    newcomer.write_mode(conf::TOKEN_FILE, token, 0o600)?;
+    newcomer.shell("systemctl restart --no-block muster")?;
+
+    ctx.until("the new machine knows the cluster", 60, || Ok(newcomer.certificate()))?;
+    ctx.says(&newcomer, "vxlan-public", 30)?;
+    ensure!(newcomer.k3s_config().is_none(), "k3s is configured for VXLAN on a public address");
+
+    let chosen = server
+        .inside(&["muster", "config", "set", "k3s.flannel-backend", "vxlan", "--yes"], ctx.limit(120))?;
+    ensure!(chosen.success(), "the advice fails: {}", chosen.stderr);
+    ctx.formed(&lab, &lab.hosts, 1, 120)?;
     Ok(())
 }
