@@ -13,6 +13,7 @@ mod etcd_space;
 mod failover;
 mod host_upkeep;
 mod k3s_upgrade;
+mod kubeconfigs;
 mod leftovers;
 mod local_volumes;
 pub mod muster_upgrade;
@@ -46,6 +47,7 @@ pub fn list() -> DriverList {
         .with::<failover::FailoverDriver>()
         .with::<token::TokenDriver>()
         .with::<admin_binding::BindingDriver>()
+        .with::<kubeconfigs::RecordDriver>()
         .with::<removals::RemovalDriver>()
         .with::<local_volumes::VolumeDriver>()
         .with::<add_ons::AddOnDriver>()

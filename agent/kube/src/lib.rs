@@ -14,6 +14,7 @@ pub mod failover;
 pub mod former_server;
 pub mod gateway_api;
 pub mod heal;
+mod kubeconfigs;
 pub mod leftovers;
 pub mod local_volumes;
 pub mod network_targets;

@@ -16,6 +16,7 @@ pub mod etcd_space;
 pub mod failover;
 pub mod host_upkeep;
 pub mod k3s_upgrade;
+pub mod kubeconfigs;
 pub mod leftovers;
 pub mod local_volumes;
 pub mod muster_upgrade;
@@ -53,6 +54,7 @@ pub fn list() -> Features {
         .with::<failover::Failover>()
         .with::<token::Token>()
         .with::<admin_binding::AdminBinding>()
+        .with::<kubeconfigs::Kubeconfigs>()
         .with::<removals::RemovedMachines>()
         .with::<local_volumes::LocalVolumes>()
         .with::<add_ons::AddOns>()

@@ -22,6 +22,8 @@ pub enum FetchError {
     NotOffered,
     #[error("the cluster does not give administrators their rights yet")]
     NotBound,
+    #[error("the API does not record the new kubeconfig ({0})")]
+    NotRecorded(String),
     #[error("the server does not know this token")]
     OtherToken,
     #[error("the server cannot prove that it belongs to this token ({0})")]

@@ -15,6 +15,7 @@
 //! password, which a node could steal by posing as a server, because the servers' CA signs each kubelet's certificate.
 
 pub mod fetch;
+pub mod issued;
 #[cfg(unix)]
 pub mod offer;
 pub mod status;

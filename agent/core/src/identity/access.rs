@@ -10,9 +10,11 @@ use super::keys::{NO_CONTEXT, derive};
 use super::successor;
 use crate::types::Secret;
 
+pub const ADMIN_GROUP_PREFIX: &str = "muster:admins:";
+
 /// The group in administrators' kubeconfigs, for the token with this public id.
 pub fn admin_group(token_id: &str) -> String {
-    format!("muster:admins:{token_id}")
+    format!("{ADMIN_GROUP_PREFIX}{token_id}")
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,6 +10,7 @@ pub mod access;
 pub mod birth;
 mod group;
 pub mod hashes;
+pub mod issued;
 pub mod keys;
 mod node;
 pub mod removals;

@@ -95,6 +95,7 @@ pub const OUTPUTS: &[Output] = &[
         "cli/src/revisions/describe.rs",
         &[("settings", "BTreeMap<String, Value>"), ("files", "Vec<String>")],
     ),
+    typed("`kubeconfig --list`", "client/src/cli/kubeconfig/record.rs", "Vec<ListedKubeconfig>"),
     typed("`doctor`", "host/src/doctor.rs", "Diagnosis"),
     typed("`discarded`", "report/src/discarded.rs", "Vec<DiscardedDir>"),
     literal("`support`", "cli/src/support/mod.rs", &[("archive", "String")]),

@@ -7,7 +7,6 @@ use anyhow::{Context, bail, ensure};
 use muster_core::types::format_duration;
 use tokio::time::{Instant, sleep};
 
-use crate::access::Authority;
 use crate::access::fetch::FetchError;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -36,12 +35,12 @@ pub(super) fn parse_server(text: &str) -> anyhow::Result<String> {
 
 /// Retries `fetch`, and prints what it waits for. Returns `None` on timeout. `expired_on` is the last day on which the
 /// token could create a cluster, if that day has passed.
-pub(super) async fn wait_for_authority(
+pub(super) async fn wait_for_authority<T>(
     server: &str,
     timeout: Duration,
     expired_on: Option<time::Date>,
-    mut fetch: impl AsyncFnMut() -> Result<Authority, FetchError>,
-) -> anyhow::Result<Option<Authority>> {
+    mut fetch: impl AsyncFnMut() -> Result<T, FetchError>,
+) -> anyhow::Result<Option<T>> {
     let started_at = Instant::now();
     let mut refusals = 0;
     let mut printed_error_kind = None;
@@ -97,6 +96,9 @@ fn advise(error: &FetchError, expired_on: Option<time::Date>) -> String {
             "A server creates the binding muster-admins within seconds. If it lasts, ask that server: muster why \
              --server MACHINE --token-file FILE"
         }
+        FetchError::NotRecorded(_) => {
+            "If it lasts, run muster kubeconfig on a server, or with --ssh. There it also works while the API is down."
+        }
         FetchError::OtherToken => {
             "It belongs to another cluster, or the token was rotated. Use the cluster's current token."
         }
@@ -110,6 +112,7 @@ fn advise(error: &FetchError, expired_on: Option<time::Date>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::access::Authority;
 
     /// Waits for a minute, for a server that fails so often and then answers.
     async fn wait_after(failures: usize, error: FetchError) -> anyhow::Result<bool> {

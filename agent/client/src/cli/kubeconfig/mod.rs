@@ -1,13 +1,14 @@
 //! `muster kubeconfig`: expiring credentials for one user.
 //!
-//! The client certificate is signed here, with the CA that k3s keeps on each server. Nothing is stored, so
-//! it works while the API is down. A workstation fetches that CA with the token.
+//! The client certificate is signed here, with the CA that k3s keeps on each server. On a server it
+//! works while the API is down. A workstation fetches that CA with the token.
 //!
 //! An administrator is in a group named after the current token. A token rotation deletes that group's role
 //! binding.
 
 pub mod admins;
 mod by_token;
+mod record;
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,6 +19,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use muster_core::config::Settings;
 use muster_core::identity::access::AccessKey;
+use muster_core::identity::issued::IssuedKubeconfig;
 use muster_core::status::headline::find_store_failure;
 use muster_core::types::{server_url, url_host};
 use muster_kube::objects::DataObject;
@@ -67,6 +69,9 @@ pub struct KubeconfigArgs {
     /// While waiting, show what these machines are waiting for, in addition to the one at --server.
     #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', requires = "server")]
     ask: Vec<String>,
+    /// Issue none, and list the kubeconfigs that have not expired, with the way to revoke each.
+    #[arg(long, conflicts_with_all = ["user", "group", "days"])]
+    list: bool,
 }
 
 pub fn kubeconfig(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8> {
@@ -116,16 +121,31 @@ fn sign_by_token(
         // An administrator's certificate is useless until the role binding for its group exists, so keep waiting.
         let lacks_rights =
             args.user.is_none() && authority.admins.as_ref().is_some_and(|admins| !admins.is_bound);
-        if lacks_rights { Err(FetchError::NotBound) } else { Ok(authority) }
+        if lacks_rights && !args.list {
+            return Err(FetchError::NotBound);
+        }
+        // An inner error ends the wait.
+        if let Some(wanted) = ctx.flags.cluster.as_ref().filter(|wanted| **wanted != authority.cluster) {
+            return Ok(Err(anyhow::anyhow!(
+                "{server} belongs to the cluster {}, not {wanted}",
+                authority.cluster
+            )));
+        }
+        if args.list {
+            let listed = record::fetch(&server, &authority).await;
+            return Ok(listed.and_then(|record| record::print_list(ctx, &record, &authority)));
+        }
+
+        let (client, issued) = match issue(args, &authority) {
+            Ok(signed) => signed,
+            Err(error) => return Ok(Err(error)),
+        };
+        let published = record::publish(&server, &authority, &issued).await;
+        published.map_err(|error| FetchError::NotRecorded(format!("{error:#}")))?;
+        Ok(print_kubeconfig(args, &server, &authority, &client, &issued))
     };
     let waiting = by_token::wait_for_authority(&server, timeout, workstation::expired_on(&token), fetch);
-    let Some(authority) = runtime()?.block_on(waiting)? else { return Ok(WAITING) };
-
-    if let Some(wanted) = &ctx.flags.cluster {
-        let found = &authority.cluster;
-        ensure!(found == wanted, "{server} belongs to the cluster {found}, not {wanted}");
-    }
-    print_kubeconfig(args, &server, &authority)
+    runtime()?.block_on(waiting)?.unwrap_or(Ok(WAITING))
 }
 
 /// Prints a kubeconfig from this server's own CAs, and warns if its address may not work.
@@ -137,7 +157,6 @@ fn sign_on_server(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8>
         settings => settings?,
     };
     let own_url = ctx.status().ok().and_then(|status| status.node.address).map(server_url);
-    let server = choose_server_and_warn(args, &settings, own_url.as_ref())?;
 
     let mut authority = Authority::read(&settings.cluster, &settings.k3s.data_dir)
         .map_err(|error| anyhow::anyhow!("{error:#}. {WHERE_IT_WORKS}"))?;
@@ -155,7 +174,19 @@ fn sign_on_server(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8>
         };
         authority.admins = Some(Admins { group, is_bound: !is_missing });
     }
-    print_kubeconfig(args, &server, &authority)
+    if args.list {
+        let url = own_url.unwrap_or_else(|| server_url(std::net::Ipv4Addr::LOCALHOST.into()));
+        let record = runtime()?.block_on(record::read_on_server(&settings.state_dir, &url, &authority))?;
+        return record::print_list(ctx, &record, &authority);
+    }
+
+    let server = choose_server_and_warn(args, &settings, own_url.as_ref())?;
+    let (client, mut issued) = issue(args, &authority)?;
+    issued.issued_on = Some(ctx.status().map_or_else(|_| "a server".to_owned(), |status| status.node.name));
+    // Muster writes nothing to a cluster that it only watches. It publishes the record after the take-over.
+    let api_url = own_url.as_ref().filter(|_| !is_adopting);
+    runtime()?.block_on(record::save_on_server(&settings.state_dir, api_url, &authority, &issued))?;
+    print_kubeconfig(args, &server, &authority, &client, &issued)
 }
 
 /// Returns the API's URL for the kubeconfig, and prints a warning if kubectl may be unable to use it.
@@ -192,20 +223,48 @@ fn choose_server_and_warn(
     Ok(server.clone())
 }
 
-fn print_kubeconfig(args: &KubeconfigArgs, server: &str, authority: &Authority) -> anyhow::Result<u8> {
+/// Signs the certificate that the arguments ask for, and describes it for the record.
+fn issue(
+    args: &KubeconfigArgs,
+    authority: &Authority,
+) -> anyhow::Result<(UserCertificate, IssuedKubeconfig)> {
+    let admin_group = authority.admins.as_ref().map_or(MASTERS, |admins| admins.group.as_str());
+    let user = args.user.as_deref().unwrap_or("muster-admin");
+    let group = if args.user.is_some() { args.group.as_deref() } else { Some(admin_group) };
+    let now = clock::wall_seconds();
+    let client = authority.sign(user, group, now, i64::from(args.days))?;
+
+    let issued = IssuedKubeconfig {
+        user: user.to_owned(),
+        group: group.map(str::to_owned),
+        issued_unix: now,
+        expires_unix: client.expires.unix_timestamp(),
+        issued_on: None,
+    };
+    Ok((client, issued))
+}
+
+fn print_kubeconfig(
+    args: &KubeconfigArgs,
+    server: &str,
+    authority: &Authority,
+    client: &UserCertificate,
+    issued: &IssuedKubeconfig,
+) -> anyhow::Result<u8> {
     if let Some(cause) = &authority.store_failure {
         let advice = "To see what is missing, run this on a server: muster backup check";
         eprintln!("muster: backups do not reach the bucket; {}. {advice}", muster_core::types::brief(cause));
     }
 
-    let admin_group = authority.admins.as_ref().map_or(MASTERS, |admins| admins.group.as_str());
-    let user = args.user.as_deref().unwrap_or("muster-admin");
-    let group = if args.user.is_some() { args.group.as_deref() } else { Some(admin_group) };
-    let client = authority.sign(user, group, clock::wall_seconds(), i64::from(args.days))?;
+    let user = issued.user.as_str();
+    let group = issued.group.as_deref();
     output::hide_from_other_users();
-    print!("{}", render(&authority.cluster, user, server, &authority.server_ca, &client));
+    print!("{}", render(&authority.cluster, user, server, &authority.server_ca, client));
 
-    eprintln!("This kubeconfig expires on {}. For a new one, run the same command again.", client.expires);
+    eprintln!(
+        "This kubeconfig expires on {}. For a new one, run the same command again.",
+        client.expires.date()
+    );
     if group == Some(MASTERS) {
         eprintln!("It is in the group {MASTERS}, so no rotation of the token takes its rights away.");
     } else if args.user.is_none() {
@@ -257,7 +316,7 @@ fn covers_host(certificate: &[u8], url: &str) -> bool {
 struct UserCertificate {
     certificate: String,
     key: String,
-    expires: time::Date,
+    expires: time::OffsetDateTime,
 }
 
 impl Authority {
@@ -301,7 +360,7 @@ impl Authority {
         Ok(UserCertificate {
             certificate: signed.pem() + &self.client_ca,
             key: key.serialize_pem(),
-            expires: params.not_after.date(),
+            expires: params.not_after,
         })
     }
 }
@@ -411,7 +470,7 @@ mod tests {
             own.verify_signature(Some(ca.public_key())).unwrap();
             assert_eq!(own.subject().to_string(), "O=ops, CN=jane");
             assert_eq!(own.validity().not_after.timestamp(), NOW + wanted * DAY);
-            assert_eq!(client.expires, own.validity().not_after.to_datetime().date());
+            assert_eq!(client.expires, own.validity().not_after.to_datetime());
             assert!(client.key.starts_with("-----BEGIN PRIVATE KEY-----"));
         }
     }
@@ -434,8 +493,11 @@ mod tests {
 
     #[test]
     fn names_stay_text_in_the_file() {
-        let client =
-            UserCertificate { certificate: "c".to_owned(), key: "k".to_owned(), expires: time::Date::MAX };
+        let client = UserCertificate {
+            certificate: "c".to_owned(),
+            key: "k".to_owned(),
+            expires: time::OffsetDateTime::UNIX_EPOCH,
+        };
         let text = render("no", "a: b #\"c", "https://[fd00::1]:6443", "ca", &client);
         let read: serde_json::Value = serde_saphyr::from_str(&text).unwrap();
         assert_eq!(read["current-context"], "no");

@@ -315,6 +315,10 @@ rules! {
             "a server cannot write the binding `muster-admins`, or cannot read or write the record of removed machines"
             | "tries again. Until it succeeds, kubeconfigs from before a token rotation keep their permissions, and new ones have none"
             | "correct the error that `muster why` shows, such as an admission webhook. `kubectl` as root on a server needs no binding";
+        KubeconfigsUnrecorded "kubeconfigs-unrecorded" Either [Alert]:
+            "a server cannot save the record of issued kubeconfigs, on its disk or in the ConfigMap `muster-kubeconfigs`"
+            | "tries again. Until it succeeds, `muster kubeconfig --list` may be incomplete on other machines"
+            | "correct the error that `muster why` shows, such as an admission webhook or a full disk";
         K3sPasswordsChanging "k3s-passwords-changing" Muster(Rollout):
             "the new token has new passwords for k3s, and some servers still accept the old ones"
             | "restarts k3s on one server at a time, while all others are up. It also restarts an agent that is refused with the old password"

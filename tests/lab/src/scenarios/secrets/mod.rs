@@ -5,6 +5,7 @@ mod boundaries;
 pub(super) mod encryption;
 pub(super) mod expiry;
 mod forged_orders;
+mod kubeconfigs;
 pub(super) mod leak;
 mod lockout;
 mod removed;
@@ -18,4 +19,5 @@ pub(super) const FILES: &[&[Scenario]] = &[
     expiry::SCENARIOS,
     forged_orders::SCENARIOS,
     boundaries::SCENARIOS,
+    kubeconfigs::SCENARIOS,
 ];
