@@ -9,7 +9,7 @@ use muster_core::backup::{
     next_sequence,
 };
 use muster_core::config::StoreSettings;
-use muster_core::decide::{Observed, Readings, tasks};
+use muster_core::decide::{Observed, Readings, precedence, tasks};
 use muster_core::founding::{Certificate, OpenRequest};
 use muster_core::gossip::BackupData;
 use muster_core::ledger::{Data as Kept, Record};
@@ -231,7 +231,9 @@ impl World {
         }
 
         let folder = self.read_folder(&store.folder);
-        if folder.find_role(own, roster.recovery) == FolderRole::Owner {
+        let machine = self.machine(number);
+        let rivalry = precedence::find_rivalry(&machine.record, &machine.ears.view);
+        if folder.find_role_for_heartbeat(own, roster.recovery, rivalry.as_ref()) == FolderRole::Owner {
             let mut roster = folder.complete_roster(roster, own);
             roster.rewind.take_if(|_| self.control == Control::RewindUnrecorded);
             roster.is_paused &= self.control != Control::PauseUnrecorded;

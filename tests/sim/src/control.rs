@@ -101,6 +101,8 @@ pub enum Control {
     RivalOverlooked,
     /// Losses: a server forgets the cluster that counts as soon as that reboots.
     RivalForgotten,
+    /// Losses: no server records that its cluster is in use.
+    UseUnrecorded,
     /// Losses: a machine that restores a file ignores all others.
     RestorerIsDeaf,
     /// Losses: an agent that has followed a copy never returns to the original.
@@ -172,6 +174,7 @@ impl Control {
         Control::RevisionRanks,
         Control::RivalOverlooked,
         Control::RivalForgotten,
+        Control::UseUnrecorded,
         Control::RestorerIsDeaf,
         Control::AgentStaysWithCopy,
     ];

@@ -91,6 +91,7 @@ pub fn one(at: usize, founders: usize, script: Script, dice: &mut Dice) -> Setti
                 | Control::MemberIsStranger
                 | Control::SplitOverlooked
                 | Control::RivalForgotten
+                | Control::UseUnrecorded
         );
     settings.floating_address = floats.then_some(FLOATING_ADDRESS);
     settings

@@ -111,7 +111,7 @@ impl Loss {
             Control::RivalOverlooked | Control::RivalForgotten => {
                 Loss::AtSite([SiteLoss::ReturnsAfterFile, SiteLoss::RestoredTwice][script.seed as usize % 2])
             }
-            Control::AgentStaysWithCopy => Loss::AtSite(SiteLoss::Drill),
+            Control::AgentStaysWithCopy | Control::UseUnrecorded => Loss::AtSite(SiteLoss::Drill),
             Control::RestorerIsDeaf => Loss::AtSite(SiteLoss::RestoredTwice),
             // No seed that once failed has this remainder.
             Control::None if script.seed % 5 == 2 => {
@@ -525,6 +525,7 @@ mod tests {
             (Control::RivalOverlooked, "does not report the second cluster"),
             (Control::AgentStaysWithCopy, "until one cluster is whole"),
             (Control::RivalForgotten, "competes for the floating address"),
+            (Control::UseUnrecorded, "displaces the serving cluster"),
             (Control::RestorerIsDeaf, "two certificates"),
         ] {
             let mut scripts = (0..40).map(|seed| Script { kind: Kind::Losses, control, ..Script::of(seed) });

@@ -39,10 +39,13 @@ fn overlook_rivals(seen: &mut Observed) {
 
 impl World {
     /// Once the copy is gone, the agents return, and no alarm remains. A second drill may follow, at once or after the
-    /// original has run again.
+    /// original has run again. The first copy may boot once more before it is wiped.
     pub fn drill_with_file(&mut self, dice: &mut Dice) {
         let Some(original) = self.save_file() else { return };
         let copy = self.restore_while_off(&original);
+        if self.control == Control::UseUnrecorded || dice.chance(500) {
+            self.boot_copy_again(copy, &original);
+        }
         self.destroy(copy);
 
         if dice.chance(700) {
@@ -53,6 +56,31 @@ impl World {
             self.destroy(copy);
         }
         self.resume(&original);
+    }
+
+    /// The drill ends, and its copy is only switched off. When it boots next to the serving original, the original
+    /// keeps the address and the agents.
+    fn boot_copy_again(&mut self, copy: u8, original: &Original) {
+        let Original { servers, agents, .. } = original;
+        self.pass(MINUTE);
+        self.stop(copy, Crash::Power);
+        self.machine(copy).back = self.now + DAY;
+        self.switch_on(servers);
+        self.await_state("the original serves with its agents", |world| {
+            servers.iter().all(|one| world.api(*one).is_some())
+                && agents.iter().all(|one| world.is_with(*one, servers[0]))
+        });
+        self.pass(MINUTE);
+
+        self.switch_on(&[copy]);
+        self.await_state("the copy serves again", |world| world.api(copy).is_some());
+        self.expect_alarm(&[servers.as_slice(), &[copy]].concat());
+        let floats = self.settings[0].floating_address.is_some();
+        let is_address_kept = !self.machine(copy).is_in_election()
+            && (!floats || servers.iter().any(|one| self.machine(*one).is_in_election()));
+        if !is_address_kept || agents.iter().any(|one| self.is_with(*one, copy)) {
+            self.broken(|| format!("the old copy on node{copy} displaces the serving cluster"));
+        }
     }
 
     /// Both sides raise the alarm, and the restored cluster keeps the address and the agents, also while it reboots.
@@ -207,6 +235,7 @@ impl World {
             Control::RivalOverlooked | Control::SplitOverlooked if is_server => overlook_rivals(seen),
             Control::AgentStaysWithCopy if !is_server && seen.record.era > 1 => overlook_rivals(seen),
             Control::RivalForgotten if is_server => Arc::make_mut(&mut seen.record).prevailing = None,
+            Control::UseUnrecorded => Arc::make_mut(&mut seen.heal).since.prevailing = None,
             Control::RestorerIsDeaf
                 if seen.permission.open_request.is_some() || seen.record.restores_alone() =>
             {

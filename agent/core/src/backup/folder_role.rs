@@ -2,11 +2,13 @@
 //! object, whose *roster* names that cluster. A machine that restores a backup writes a *marker* object, and seals
 //! (finalises) it. A *lineage* is a cluster and the clusters restored from it, which all share one CA.
 //!
-//! A restored cluster takes the folder over only if its marker is sealed and the owner has stopped writing. Two
+//! A restored cluster takes the folder over only if its marker is sealed and the owner has stopped writing. While two
+//! clusters of a lineage reach each other, the folder follows the floating address. If they share only the store, two
 //! kinds of cluster take the folder at once: an original that was wrongly presumed lost and restored elsewhere, and
 //! the half of a split cluster that has the later recovery.
 
 use super::{BackupInfo, DataVersion, HEARTBEAT_SILENCE, Heartbeat, Restorer, Rewind, Roster};
+use crate::decide::precedence::Rivalry;
 use crate::founding::{Certificate, LineagePosition, Precedence};
 use crate::types::ClusterId;
 
@@ -37,6 +39,29 @@ impl FolderSeen {
         self.roster().is_some_and(|roster| roster.cluster == *cluster)
     }
 
+    /// Like [`Self::find_role`], for the writer of the heartbeat, which alone takes the folder from a live owner.
+    pub fn find_role_for_heartbeat(
+        &self,
+        own: &Certificate,
+        recovery: u64,
+        rivalry: Option<&Rivalry>,
+    ) -> FolderRole {
+        let Some(roster) = self.roster().filter(|roster| roster.cluster != own.cluster_id) else {
+            return self.find_role(own, recovery);
+        };
+        let precedence = self.compare(own, recovery, roster);
+
+        match rivalry {
+            Some(Rivalry::Yields) if precedence.is_rival() => {
+                FolderRole::Copy { owner: roster.cluster.clone() }
+            }
+            Some(Rivalry::PrevailsOver(rival)) if *rival == roster.cluster => FolderRole::Owner,
+            // The earlier era prevails only if the owner's restore wrongly presumed that this cluster was lost.
+            _ if precedence == Precedence::Ours && own.era < roster.era => FolderRole::Owner,
+            _ => self.find_role(own, recovery),
+        }
+    }
+
     /// The role of the cluster with the birth certificate `own`. `recovery` is the number of its last recovery.
     pub fn find_role(&self, own: &Certificate, recovery: u64) -> FolderRole {
         let Some(heartbeat @ Heartbeat { roster: Some(roster), .. }) = &self.heartbeat else {
@@ -50,11 +75,6 @@ impl FolderSeen {
             // old heartbeat may be our own, if our disks were rolled back to a time before that recovery.
             let yields = precedence == Precedence::Theirs && heartbeat.age < HEARTBEAT_SILENCE;
             return if yields { FolderRole::Copy { owner } } else { FolderRole::Owner };
-        }
-        // The earlier era prevails only if the owner's restore wrongly presumed that this cluster was lost.
-        let prevails_over_restored_copy = precedence == Precedence::Ours && own.era < roster.era;
-        if prevails_over_restored_copy {
-            return FolderRole::Owner;
         }
 
         let is_owner_silent = heartbeat.age >= HEARTBEAT_SILENCE;
@@ -212,7 +232,10 @@ mod tests {
         let mut folder = FolderSeen { markers: vec![marker(&old)], ..owned_by(&restored, NIGHT) };
         folder.backups.push(backup(&old, 3_600));
 
-        assert_eq!(folder.find_role(&old, 0), FolderRole::Copy { owner: restored.cluster_id });
+        assert_eq!(
+            folder.find_role_for_heartbeat(&old, 0, None),
+            FolderRole::Copy { owner: restored.cluster_id }
+        );
     }
 
     #[test]
@@ -222,16 +245,41 @@ mod tests {
         let markers = vec![Restorer { presumes_lost: Some(original.cluster_id.clone()), ..marker(&copy) }];
         let held_by = |owner| FolderSeen { markers: markers.clone(), ..owned_by(owner, 10) };
 
-        assert_eq!(held_by(&copy).find_role(&original, 0), FolderRole::Owner);
+        assert_eq!(held_by(&copy).find_role_for_heartbeat(&original, 0, None), FolderRole::Owner);
         assert_eq!(
-            held_by(&original).find_role(&copy, 0),
+            held_by(&original).find_role_for_heartbeat(&copy, 0, None),
             FolderRole::Copy { owner: original.cluster_id.clone() }
         );
 
         let ordered = cluster(1, 3);
         let mut folder = held_by(&ordered);
         folder.markers.push(marker(&ordered));
-        assert_ne!(folder.find_role(&original, 0), FolderRole::Owner);
+        assert_ne!(folder.find_role_for_heartbeat(&original, 0, None), FolderRole::Owner);
+    }
+
+    #[test]
+    fn the_folder_follows_the_cluster_that_prevails_when_two_meet() {
+        let (original, restored) = (cluster(1, 1), cluster(1, 2));
+        for presumes_lost in [None, Some(original.cluster_id.clone())] {
+            for (winner, loser) in [(&original, &restored), (&restored, &original)] {
+                let markers = vec![Restorer { presumes_lost: presumes_lost.clone(), ..marker(&restored) }];
+                let held_by =
+                    |owner, seconds| FolderSeen { markers: markers.clone(), ..owned_by(owner, seconds) };
+
+                let prevails = Rivalry::PrevailsOver(loser.cluster_id.clone());
+                assert_eq!(
+                    held_by(loser, 10).find_role_for_heartbeat(winner, 0, Some(&prevails)),
+                    FolderRole::Owner
+                );
+
+                let copy = FolderRole::Copy { owner: winner.cluster_id.clone() };
+                assert_eq!(
+                    held_by(winner, NIGHT).find_role_for_heartbeat(loser, 0, Some(&Rivalry::Yields)),
+                    copy
+                );
+                assert_eq!(held_by(winner, 10).find_role(loser, 0), copy, "it uploads nothing");
+            }
+        }
     }
 
     #[test]

@@ -89,6 +89,7 @@ fn build_core_claim(
         no_vote: seen.find_vote_obstacle(record),
         is_excused: if is_failing_server { Some(damage::is_downtime_excused(seen)) } else { None },
         annulment: record.annulment.clone(),
+        last_use: record.last_use(),
         recovery: record.recovery.clone(),
         fenced: is_fenced(record),
         permission: permission_claim(seen, settings, record),

@@ -1,25 +1,38 @@
 //! Decides what a machine does when a restore or a recovery has left two clusters of the same origin (lineage).
 //!
 //! Both keep their data until an operator chooses. Meanwhile one of them prevails, and the other leaves the
-//! floating address to it, so that clients write to only one.
+//! floating address to it, so that clients write to only one. Servers record in their ledgers when their cluster is
+//! in use, so that a cluster that has just started never takes the address from a serving one.
+
+use std::time::Duration;
 
 use super::observed::Observed;
 use super::plan::{FAST_TICK, Plan};
 use crate::config::Settings;
-use crate::founding::{LineagePosition, Precedence};
+use crate::founding::{LastUse, LineagePosition, Precedence};
 use crate::gossip::{Claim, PeerView, Role};
-use crate::ledger::Record;
-use crate::types::{Phase, Rule, Why};
+use crate::ledger::{Record, UsePeriod};
+use crate::types::{ClusterId, Phase, Rule, Why};
 
 /// A parked machine does not write its ledger, unless it is parked for one of these conflicts between two clusters.
 const DISPUTES: [Rule; 3] = [Rule::TwoClusters, Rule::TwoRecoveries, Rule::RecoveryAgainstQuorum];
+/// How long a cluster must have prevailed or yielded before its servers record that. Gossip needs a few seconds to find
+/// the other cluster after a start, and to replace claims from before it.
+const SETTLING_TIME: Duration = Duration::from_secs(10);
+
+/// How this machine's cluster stands to a serving cluster from which a restore has separated it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Rivalry {
+    Yields,
+    PrevailsOver(ClusterId),
+}
 
 /// Identifies the peer's cluster within its lineage, by the restores and recoveries that led to it.
 fn lineage_position_of(claim: &Claim) -> Option<LineagePosition> {
     Some(LineagePosition::new(claim.certificate.as_ref()?, claim.annulment.as_ref(), claim.recovery.as_ref()))
 }
 
-/// Whether this machine's cluster or the peer's cluster prevails.
+/// Compares this machine's cluster with the peer's by their positions in the lineage alone.
 pub(crate) fn compare(record: &Record, peer: &Claim) -> Precedence {
     match (record.lineage_position(), lineage_position_of(peer)) {
         (Some(own), Some(theirs)) => own.compare(&theirs),
@@ -27,23 +40,61 @@ pub(crate) fn compare(record: &Record, peer: &Claim) -> Precedence {
     }
 }
 
-/// A serving peer for which [`compare`] gives `wanted`. `Theirs` finds a server of a cluster that prevails over this
-/// machine's, and `Ours` a server of a cluster that yields to it.
+/// Whether this machine's cluster or the peer's cluster prevails.
+fn find_precedence(record: &Record, peers: &PeerView, peer: &Claim) -> Precedence {
+    let by_position = compare(record, peer);
+    let (Some(own), Some(theirs)) = (&record.certificate, &peer.certificate) else { return by_position };
+    // Between the halves of one cluster, an operator chooses with the later recovery.
+    if !by_position.is_rival() || own.cluster_id == theirs.cluster_id {
+        return by_position;
+    }
+
+    // One server speaks for its whole cluster, so that the cluster stays in use while the others restart.
+    let last_use_of = |cluster| peers.live_in(cluster).filter_map(|claim| claim.last_use).max();
+    let own_use = record.last_use().max(last_use_of(&own.cluster_id));
+    LastUse::compare(own_use, last_use_of(&theirs.cluster_id)).unwrap_or(by_position)
+}
+
+/// A serving peer whose cluster has the `wanted` precedence. `Theirs` finds a server of a cluster that prevails over
+/// this machine's, and `Ours` a server of a cluster that yields to it.
 pub(super) fn find_server<'a>(record: &Record, peers: &'a PeerView, wanted: Precedence) -> Option<&'a Claim> {
-    let servers = peers.live().filter(|claim| claim.serves() && compare(record, claim) == wanted);
+    let servers =
+        peers.live().filter(|claim| claim.serves() && find_precedence(record, peers, claim) == wanted);
     servers.min_by_key(|claim| &claim.name)
+}
+
+/// The live servers, serving or not, whose cluster has the `wanted` precedence.
+fn list_live_servers(seen: &Observed, wanted: Precedence) -> impl Iterator<Item = &Claim> {
+    let servers = seen.live().filter(|claim| claim.role == Role::Server);
+    servers.filter(move |claim| find_precedence(&seen.record, &seen.peers, claim) == wanted)
 }
 
 /// Whether another cluster prevails over this machine's, according to the ledger or to a serving peer.
 pub fn is_outranked(record: &Record, peers: &PeerView) -> bool {
-    let Some(own) = record.lineage_position() else { return false };
-    let is_remembered =
-        record.prevailing.as_ref().is_some_and(|other| own.compare(other) == Precedence::Theirs);
-
-    is_remembered || find_server(record, peers, Precedence::Theirs).is_some()
+    find_remembered_winner(record).is_some() || find_server(record, peers, Precedence::Theirs).is_some()
 }
 
-/// Saves the prevailing cluster in the ledger, so that a reboot on either side moves neither clients nor agents.
+/// The cluster that has prevailed over this machine's according to the ledger, unless a later recovery has undone that.
+fn find_remembered_winner(record: &Record) -> Option<&LineagePosition> {
+    let (remembered, own) = (record.prevailing.as_deref()?, record.lineage_position()?);
+    let is_other_cluster = remembered.ca == own.ca && remembered.cluster != own.cluster;
+    (is_other_cluster || own.compare(remembered) == Precedence::Theirs).then_some(remembered)
+}
+
+/// `None` unless a cluster serves from which a restore has separated this machine's.
+pub fn find_rivalry(record: &Record, peers: &PeerView) -> Option<Rivalry> {
+    let own = &record.certificate.as_ref()?.cluster_id;
+    let find_rival = |wanted| {
+        let theirs = &find_server(record, peers, wanted)?.certificate.as_ref()?.cluster_id;
+        (theirs != own).then(|| theirs.clone())
+    };
+    match find_rival(Precedence::Theirs) {
+        Some(_) => Some(Rivalry::Yields),
+        None => find_rival(Precedence::Ours).map(Rivalry::PrevailsOver),
+    }
+}
+
+/// Saves in the ledger which cluster prevails, so that a reboot on either side moves neither clients nor agents.
 pub(super) fn save(seen: &Observed, settings: &Settings, plan: &mut Plan) {
     let is_in_dispute = plan.why.iter().any(|why| why.has_any_rule(&DISPUTES));
     let forbids_writes = plan.phase == Phase::Parked && !is_in_dispute;
@@ -53,10 +104,34 @@ pub(super) fn save(seen: &Observed, settings: &Settings, plan: &mut Plan) {
     }
 
     let prevailing = find_prevailing(seen, settings).map(Box::new);
-    if prevailing != seen.record.prevailing {
-        plan.commit = Some(Box::new(Record { prevailing, ..Record::clone(&seen.record) }));
+    let new_period = find_new_use_period(seen, settings).map(Box::new);
+    if prevailing != seen.record.prevailing || new_period.is_some() {
+        let in_use = new_period.or_else(|| seen.record.in_use.clone());
+        plan.commit = Some(Box::new(Record { prevailing, in_use, ..Record::clone(&seen.record) }));
         plan.wake = plan.wake.min(FAST_TICK);
     }
+}
+
+/// What a server must record because its cluster has come into use, or has yielded.
+fn find_new_use_period(seen: &Observed, settings: &Settings) -> Option<UsePeriod> {
+    let (record, since) = (&*seen.record, &seen.heal.since);
+    let certificate = record.certificate.as_ref().filter(|_| record.is_member_server())?;
+    let period = |since_unix| UsePeriod {
+        cluster: certificate.cluster_id.clone(),
+        generation: record.generation,
+        since_unix,
+    };
+
+    if seen.age(since.yielding) >= SETTLING_TIME {
+        return (record.last_use() != Some(LastUse::Yielded)).then(|| period(None));
+    }
+    if record.last_use() == Some(LastUse::Current) {
+        return None;
+    }
+    // If both clusters boot together, the one that was used last gets time to start.
+    let is_winner_starting = list_live_servers(seen, Precedence::Theirs).next().is_some();
+    let delay = if is_winner_starting { settings.healing.grace.max(SETTLING_TIME) } else { SETTLING_TIME };
+    (seen.age(since.prevailing) >= delay).then(|| period(Some(seen.heal.now_unix)))
 }
 
 /// The cluster to remember as prevailing. Nothing is remembered until both clusters have served at the same time.
@@ -66,23 +141,20 @@ fn find_prevailing(seen: &Observed, settings: &Settings) -> Option<LineagePositi
     if seen.record.role() == Some(Role::Agent) {
         find_prevailing_on_agent(seen, settings, own)
     } else {
-        find_prevailing_on_server(seen, settings, &own)
+        find_prevailing_on_server(seen, settings)
     }
 }
 
 /// A server remembers a cluster that prevails over its own, for as long as that cluster's servers may return.
-fn find_prevailing_on_server(
-    seen: &Observed,
-    settings: &Settings,
-    own: &LineagePosition,
-) -> Option<LineagePosition> {
+fn find_prevailing_on_server(seen: &Observed, settings: &Settings) -> Option<LineagePosition> {
     if let Some(prevailing_server) = find_server(&seen.record, &seen.peers, Precedence::Theirs) {
         return lineage_position_of(prevailing_server);
     }
 
-    let remembered = seen.record.prevailing.as_deref()?;
-    let still_prevails = own.compare(remembered) == Precedence::Theirs;
-    (still_prevails && may_return(seen, settings, remembered)).then(|| remembered.clone())
+    let remembered = find_remembered_winner(&seen.record)?;
+    let yields_now = list_live_servers(seen, Precedence::Ours)
+        .any(|server| lineage_position_of(server).as_ref() == Some(remembered));
+    (!yields_now && may_return(seen, settings, remembered)).then(|| remembered.clone())
 }
 
 /// An agent remembers that its own cluster prevails, so that it stays there while that cluster's servers reboot.
@@ -152,14 +224,21 @@ fn warn_that_original_serves(seen: &Observed) -> Option<Why> {
     };
     let original = seen.live().find(is_original)?;
 
-    let outcome = match compare(record, original) {
-        Precedence::Theirs => "The original gets the floating address and the bucket",
-        _ => "This cluster keeps the floating address",
-    };
     let name = &original.name;
+    let (outcome, next) = match find_precedence(record, &seen.peers, original) {
+        Precedence::Theirs => (
+            "The original keeps the floating address and the bucket",
+            "keep the original, because clients write to it. Power off this copy and wipe it, or join it to the \
+             original: docs/backups.md#if-the-original-returns",
+        ),
+        _ => (
+            "This cluster keeps the floating address",
+            "keep this cluster, because clients write to it. Save what you need from the original, then give that \
+             up: docs/backups.md#if-the-original-returns",
+        ),
+    };
     let detail =
-        format!("this cluster was restored from a backup, and the original runs again on {name}. {outcome}");
-    let next = "both keep their data. Keep one of the two: docs/backups.md#if-the-original-returns";
+        format!("this cluster was restored from a backup, and the original runs on {name}. {outcome}");
     Some(Why::new(Rule::TwoClusters, detail, next))
 }
 

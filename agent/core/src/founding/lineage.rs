@@ -1,7 +1,10 @@
-//! The one rule for which of two clusters prevails.
+//! The rule for which of two clusters prevails.
 //!
 //! A lineage is all clusters with one CA: the original, and those that restores and recoveries have made of it. If
 //! two of them run, the one that prevails gets the floating address and the folder in the backup bucket.
+//!
+//! **The cluster that clients last used prevails** ([`LastUse`]). If that cannot be told, as when both have served
+//! during a network partition, their positions in the lineage decide ([`LineagePosition`]).
 
 use std::cmp::Ordering;
 
@@ -24,6 +27,31 @@ pub struct LineagePosition {
     pub recovery: u64,
     /// The server whose data that recovery kept, if known.
     pub survivor: Option<NodeId>,
+}
+
+/// How recently clients have used a cluster. The order is from least to most recent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum LastUse {
+    /// It has left its clients to another cluster of its lineage.
+    Yielded,
+    /// It has just started. Its previous period of use began at this time, in seconds since 1970.
+    BeforeStart(i64),
+    Current,
+}
+
+impl LastUse {
+    /// Which of two clusters clients have used last, if that can be told. The use of a cluster is unknown (`None`)
+    /// during its first seconds, and if it runs Muster 0.8.0.
+    pub fn compare(ours: Option<Self>, theirs: Option<Self>) -> Option<Precedence> {
+        let order = match (ours, theirs) {
+            (None, None | Some(Self::BeforeStart(_))) | (Some(Self::BeforeStart(_)), None) => Ordering::Equal,
+            (Some(Self::Yielded), None) => Ordering::Less,
+            (None, Some(Self::Yielded)) => Ordering::Greater,
+            _ => ours.cmp(&theirs),
+        };
+        order.is_ne().then(|| Precedence::of(order))
+    }
 }
 
 /// Whether our cluster or theirs prevails. Both sides come to the same result.
@@ -54,7 +82,7 @@ impl LineagePosition {
         }
     }
 
-    /// Decides whether this cluster (ours) or the `other` one prevails.
+    /// Decides by the positions alone whether this cluster (ours) or the `other` one prevails.
     pub fn compare(&self, other: &Self) -> Precedence {
         if self.ca != other.ca {
             return Precedence::Unrelated;
@@ -68,11 +96,7 @@ impl LineagePosition {
             let lower_cluster_id_wins = self.cluster.cmp(&other.cluster).reverse();
             self.compare_eras(other).then(lower_cluster_id_wins)
         };
-        match order {
-            Ordering::Greater => Precedence::Ours,
-            Ordering::Equal => Precedence::SameCluster,
-            Ordering::Less => Precedence::Theirs,
-        }
+        Precedence::of(order)
     }
 
     /// The later era wins, unless it only presumed the loss of the earlier cluster, which has turned out to exist.
@@ -84,6 +108,14 @@ impl LineagePosition {
 }
 
 impl Precedence {
+    fn of(ours_to_theirs: Ordering) -> Self {
+        match ours_to_theirs {
+            Ordering::Greater => Self::Ours,
+            Ordering::Equal => Self::SameCluster,
+            Ordering::Less => Self::Theirs,
+        }
+    }
+
     /// Whether they are two clusters of one lineage.
     pub fn is_rival(self) -> bool {
         matches!(self, Self::Ours | Self::Theirs)

@@ -13,5 +13,5 @@ pub mod testing;
 pub use ballot::{
     Accepted, Annulment, Ballot, Certificate, HashedParameters, Parameters, Proposal, Register, RestoreKind,
 };
-pub use lineage::{LineagePosition, Precedence};
+pub use lineage::{LastUse, LineagePosition, Precedence};
 pub use permission::{FoundingDays, OpenRequest, Permission, PermissionClaim, PermissionSeen};

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Role, ServiceSigns, WantedRole, role_or_unknown};
 use crate::config::revisions::RevisionClaim;
-use crate::founding::{Annulment, Certificate, PermissionClaim, Proposal, Register};
+use crate::founding::{Annulment, Certificate, LastUse, PermissionClaim, Proposal, Register};
 use crate::identity::IdentityHashes;
 use crate::types::receipt::Receipt;
 use crate::types::{
@@ -377,6 +377,9 @@ pub struct Claim {
     pub is_excused: Option<bool>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub annulment: Option<Annulment>,
+    /// How recently clients have used its cluster. Published by servers.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
+    pub last_use: Option<LastUse>,
     /// The latest decision that it knows to recover from a lost quorum.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Recovery>,
@@ -503,6 +506,7 @@ impl Claim {
             no_vote: None,
             is_excused: None,
             annulment: None,
+            last_use: None,
             recovery: None,
             fenced: false,
             permission: PermissionClaim::default(),

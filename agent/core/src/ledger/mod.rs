@@ -2,4 +2,6 @@
 
 mod record;
 
-pub use record::{Branch, Data, Fold, GivenUpServers, Record, RecoveryStep, RedundantData, RememberedPeer};
+pub use record::{
+    Branch, Data, Fold, GivenUpServers, Record, RecoveryStep, RedundantData, RememberedPeer, UsePeriod,
+};

@@ -10,7 +10,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::founding::{Annulment, Ballot, Certificate, LineagePosition, OpenRequest, Proposal, Register};
+use crate::founding::{
+    Annulment, Ballot, Certificate, LastUse, LineagePosition, OpenRequest, Proposal, Register,
+};
 use crate::gossip::Role;
 use crate::types::{
     Adoption, AdoptionStep, ClusterId, Instance, NodeId, ParametersHash, Pause, Recovery, Upgrade,
@@ -136,6 +138,16 @@ pub struct GivenUpServers {
     pub awaited: BTreeMap<Instance, String>,
 }
 
+/// The last period in which this server's cluster was the one that clients used.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct UsePeriod {
+    pub cluster: ClusterId,
+    /// The start of Muster in which it began, as in [`Record::generation`]. It ends with the next start.
+    pub generation: u64,
+    /// When it began, in seconds since 1970. `None` once the cluster has yielded to another one.
+    pub since_unix: Option<i64>,
+}
+
 /// The ledger's content, except for the key.
 ///
 /// A new field has `#[serde(default, skip_serializing_if = …)]`, so that it is not in the file while it is
@@ -170,6 +182,8 @@ pub struct Record {
     /// The cluster that prevails, after this machine's cluster has met another one with the same CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prevailing: Option<Box<LineagePosition>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub in_use: Option<Box<UsePeriod>>,
     /// The highest recovery decision known about the cluster of the certificate.
     #[serde(default)]
     pub recovery: Option<Recovery>,
@@ -349,6 +363,17 @@ impl Record {
     pub fn lineage_position(&self) -> Option<LineagePosition> {
         let certificate = self.certificate.as_ref()?;
         Some(LineagePosition::new(certificate, self.annulment.as_ref(), self.recovery.as_ref()))
+    }
+
+    /// How recently clients have used this server's cluster. Other machines take that from the servers' claims.
+    pub fn last_use(&self) -> Option<LastUse> {
+        let Data::Member { role: Role::Server, cluster } = &self.data else { return None };
+        let period = self.in_use.as_ref().filter(|period| period.cluster == *cluster)?;
+        Some(match period.since_unix {
+            None => LastUse::Yielded,
+            Some(_) if period.generation == self.generation => LastUse::Current,
+            Some(since_unix) => LastUse::BeforeStart(since_unix),
+        })
     }
 
     /// Opens the era after an annulled one. No vote carries over.

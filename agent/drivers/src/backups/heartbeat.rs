@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use muster_backup::store::{HeaderCache, Store};
 use muster_core::backup::{FolderRole, HEARTBEAT_SILENCE, Roster};
+use muster_core::decide::precedence::Rivalry;
 use muster_core::founding::Certificate;
 use muster_core::types::{ClusterId, Instant, Rule, Why};
 use muster_sys::edge::clock;
@@ -23,8 +24,13 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// A store that the cluster has left must not delay the heartbeat for long.
 const FORMER_STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The roster (the machines that may hold the cluster's data), and the cluster's birth certificate.
-pub(super) type HeartbeatInput = Option<(Roster, Arc<Certificate>)>;
+#[derive(Clone, PartialEq)]
+pub(super) struct HeartbeatInput {
+    /// The machines that may hold the cluster's data.
+    pub(super) roster: Roster,
+    pub(super) certificate: Arc<Certificate>,
+    pub(super) rivalry: Option<Rivalry>,
+}
 
 /// A store in which new machines may still look for the cluster.
 #[derive(Clone)]
@@ -39,7 +45,7 @@ pub(super) struct HeartbeatWriter {
     pub(super) former_stores: Vec<FormerStore>,
     /// Whether new machines restore a silent cluster automatically.
     pub(super) restores_automatically: bool,
-    pub(super) input: watch::Receiver<HeartbeatInput>,
+    pub(super) input: watch::Receiver<Option<HeartbeatInput>>,
     pub(super) started_at: Instant,
     pub(super) cache: HeaderCache,
     /// The machine that has restored a copy of this cluster, if this server has since taken the folder back.
@@ -63,11 +69,12 @@ enum Outcome {
 }
 
 impl HeartbeatWriter {
-    async fn write(&mut self, roster: &Roster, certificate: &Certificate) -> Result<Outcome, StoreError> {
+    async fn write(&mut self, input: &HeartbeatInput) -> Result<Outcome, StoreError> {
+        let HeartbeatInput { roster, certificate, rivalry } = input;
         let Some(store) = &self.store else { return Ok(Outcome::Finished(None)) };
         let folder = store.read_folder(&certificate.cluster_id, &mut self.cache).await?;
 
-        match folder.find_role(certificate, roster.recovery) {
+        match folder.find_role_for_heartbeat(certificate, roster.recovery, rivalry.as_ref()) {
             FolderRole::Owner => {
                 store.write_heartbeat(&folder.complete_roster(roster, certificate)).await?;
                 if let Some(restorer) = folder.find_restore_presuming_our_loss(certificate) {
@@ -92,14 +99,15 @@ impl HeartbeatWriter {
     }
 
     /// Tells the former stores where the backups are now. Warns if the configuration files still name such a store.
-    async fn record_move(&mut self, certificate: &Certificate, recovery: u64) -> Option<Why> {
+    async fn record_move(&mut self, input: &HeartbeatInput) -> Option<Why> {
+        let HeartbeatInput { roster, certificate, rivalry } = input;
         let to = self.store.as_ref().map_or("its own machines", |store| store.name()).to_owned();
         let mut warning = None;
 
         for FormerStore { store, is_in_config_files } in &self.former_stores {
             let write = async {
                 let folder = store.read_folder(&certificate.cluster_id, &mut self.cache).await?;
-                match folder.find_role(certificate, recovery) {
+                match folder.find_role_for_heartbeat(certificate, roster.recovery, rivalry.as_ref()) {
                     FolderRole::Owner => store.write_heartbeat(&Roster::moved(certificate, &to)).await,
                     FolderRole::Guest { .. } | FolderRole::Copy { .. } => Ok(()),
                 }
@@ -152,13 +160,13 @@ impl Sensor for HeartbeatWriter {
     type Reading = HeartbeatSeen;
 
     async fn read(&mut self, output: &Output<HeartbeatSeen>) -> Duration {
-        let Some((roster, certificate)) = self.input.borrow_and_update().clone() else {
+        let Some(input) = self.input.borrow_and_update().clone() else {
             return RETRY_DELAY;
         };
         // Write to the former stores first, so that the real heartbeat wins if two endpoints lead to one folder.
-        let move_warning = self.record_move(&certificate, roster.recovery).await;
+        let move_warning = self.record_move(&input).await;
 
-        let attempt = self.write(&roster, &certificate).await;
+        let attempt = self.write(&input).await;
         let is_copy = matches!(attempt, Ok(Outcome::Copy(_)));
         let (warning, should_retry) = match attempt {
             Ok(Outcome::Copy(why)) => (Some(why), false),

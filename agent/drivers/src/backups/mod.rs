@@ -19,6 +19,7 @@ use muster_core::config::Settings;
 use muster_core::config::revisions::Stage;
 use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
+use muster_core::decide::precedence::find_rivalry;
 use muster_core::feature::View;
 use muster_core::gossip::{BackupClaim, BackupData, Claim, WantedRole};
 use muster_core::ledger::Record;
@@ -50,7 +51,7 @@ pub(super) struct BackupDriver {
     /// Checks that k3s's release could be downloaded for an automatic restore.
     sources: Probe<sources::SourceCheck>,
     heartbeat: Probe<HeartbeatWriter>,
-    heartbeat_input: watch::Sender<HeartbeatInput>,
+    heartbeat_input: watch::Sender<Option<HeartbeatInput>>,
     former_stores: Vec<FormerStore>,
     store_check: Probe<StoreChecker>,
     seen: BackupsSeen,
@@ -184,8 +185,10 @@ impl BackupDriver {
 
         let writes = has_store && self.store_setup_error.is_none() && writes_heartbeat(seen);
         if writes {
-            // The roster lists the machines that may hold the cluster's data.
-            let input = build_roster(seen.shared(), &worker.settings).zip(seen.record.certificate.clone());
+            let rivalry = find_rivalry(seen.record, seen.peers);
+            let input = build_roster(seen.shared(), &worker.settings)
+                .zip(seen.record.certificate.clone())
+                .map(|(roster, certificate)| HeartbeatInput { roster, certificate, rivalry });
             if *self.heartbeat_input.borrow() != input {
                 self.heartbeat_input.send_replace(input);
             }

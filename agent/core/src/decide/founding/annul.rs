@@ -327,9 +327,9 @@ fn advise_on_objection(seen: &Observed, objectors: &Objectors, era: u64) -> Stri
         |precedence| find_server(record, &seen.peers, precedence).filter(|server| server.era > record.era);
     if let Some(later) = find_restored(Precedence::Ours) {
         format!(
-            "{0} runs a copy that was restored while this cluster was unreachable, and that lacks its last writes. \
-             Start all servers of this cluster, then keep one of the two: docs/backups.md#if-the-original-returns. \
-             Only to keep the copy: muster fold --into {0} --yes",
+            "keep this cluster, with all its servers running. {} runs a restored copy, which lacks the last writes \
+             of this one. Power off the copy and wipe it, or join it to this cluster: \
+             docs/backups.md#if-the-original-returns",
             later.name
         )
     } else if let Some(later) = find_restored(Precedence::Theirs) {

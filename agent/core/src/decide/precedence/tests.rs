@@ -2,6 +2,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::*;
+use crate::decide::since::track_since;
 use crate::decide::tests::{address, alone, claim, decide, heal_of, hears, record, server, settings, view};
 use crate::founding::testing::{certificate, id};
 use crate::founding::{Annulment, Certificate, RestoreKind};
@@ -242,5 +243,126 @@ fn an_agent_returns_to_the_original_at_once_after_a_drill_and_after_the_grace_if
             (expected.certificate.era, &expected.annulment)
         );
         assert_eq!(has_alarm(&said), !returns, "{said:?}");
+    }
+}
+
+const NOON: i64 = 1_800_000_000;
+
+/// A server that holds this cluster's data, and gossips with one of another cluster.
+struct Server {
+    seen: Observed,
+    claim: Claim,
+}
+
+impl Server {
+    fn of(cluster: &Cluster, number: u8) -> Self {
+        Self { seen: cluster.member(Role::Server), claim: cluster.server(number) }
+    }
+
+    /// Lets a minute pass, in which the timers run as in the control loop.
+    fn serve(&mut self, now_unix: i64) {
+        for _ in 0..60 {
+            let (now, seen) = (self.seen.now, &mut self.seen);
+            let prevails = !is_outranked(&seen.record, &seen.peers);
+            let yields = find_rivalry(&seen.record, &seen.peers) == Some(Rivalry::Yields);
+            let heal = heal_of(seen);
+            heal.now_unix = now_unix;
+            track_since(&mut heal.since.prevailing, now, prevails);
+            track_since(&mut heal.since.yielding, now, yields);
+            settle(seen);
+            seen.now += Duration::from_secs(1);
+        }
+    }
+
+    fn reboot(&mut self) {
+        record(&mut self.seen).generation += 1;
+        heal_of(&mut self.seen).since = Default::default();
+    }
+
+    fn hear(&mut self, other: &Self) {
+        let claim = Claim { last_use: other.seen.record.last_use(), ..other.claim.clone() };
+        hears(&mut self.seen, claim, &settings(&[]));
+    }
+
+    fn is_outranked(&self) -> bool {
+        is_outranked(&self.seen.record, &self.seen.peers)
+    }
+
+    fn read_advice(&mut self) -> String {
+        settle(&mut self.seen).iter().map(|why| why.next.to_string()).collect()
+    }
+}
+
+fn expect_winner(winner: &mut Server, loser: &mut Server) {
+    for _ in 0..2 {
+        winner.hear(loser);
+        loser.hear(winner);
+        assert!(loser.is_outranked() && !winner.is_outranked());
+        winner.serve(NOON);
+        loser.serve(NOON);
+    }
+}
+
+#[test]
+fn a_cluster_that_boots_yields_to_the_serving_one_whatever_the_clocks_say_and_also_after_reboots() {
+    for kind in [Some(RestoreKind::Alone), Some(RestoreKind::OnSilence), None] {
+        let (original, restored) = (Cluster::original(), Cluster::restored_on(4, kind));
+        for (serving, booting) in [(&original, &restored), (&restored, &original)] {
+            let (mut serving, mut booting) = (Server::of(serving, 5), Server::of(booting, 6));
+            booting.serve(NOON + 1_000);
+            booting.reboot();
+            serving.serve(NOON);
+            expect_winner(&mut serving, &mut booting);
+
+            serving.reboot();
+            expect_winner(&mut serving, &mut booting);
+            booting.reboot();
+            expect_winner(&mut serving, &mut booting);
+        }
+    }
+}
+
+#[test]
+fn the_advice_on_both_sides_keeps_the_original_if_an_old_copy_boots() {
+    let (mut original, mut copy) =
+        (Server::of(&Cluster::original(), 5), Server::of(&Cluster::from_file(), 4));
+    original.serve(NOON);
+    expect_winner(&mut original, &mut copy);
+
+    let said = original.read_advice();
+    assert!(said.contains("keep this cluster") && !said.contains("muster fold"), "{said}");
+    assert!(copy.read_advice().contains("keep the original"));
+}
+
+#[test]
+fn of_two_clusters_that_boot_together_the_one_that_was_used_last_prevails_even_if_it_is_slower() {
+    let (original, restored) = (Cluster::original(), Cluster::from_file());
+    for (earlier, later) in [(&original, &restored), (&restored, &original)] {
+        let (mut earlier, mut later) = (Server::of(earlier, 5), Server::of(later, 6));
+        earlier.serve(NOON - 2_000);
+        later.serve(NOON - 1_000);
+        earlier.reboot();
+        later.reboot();
+
+        later.claim.api = Some(false);
+        earlier.hear(&later);
+        earlier.serve(NOON);
+        later.claim.api = Some(true);
+        expect_winner(&mut later, &mut earlier);
+    }
+}
+
+#[test]
+fn after_a_partition_a_restore_prevails_unless_it_has_only_presumed_the_loss() {
+    let original = Cluster::original();
+    let (ordered, presumed) = (Cluster::from_file(), Cluster::restored_on(4, Some(RestoreKind::OnSilence)));
+    for (winner, loser) in [(&ordered, &original), (&original, &presumed)] {
+        let (mut winner, mut loser) = (Server::of(winner, 5), Server::of(loser, 6));
+        winner.serve(NOON - 2_000);
+        loser.serve(NOON - 1_000);
+        expect_winner(&mut winner, &mut loser);
+
+        winner.reboot();
+        expect_winner(&mut winner, &mut loser);
     }
 }

@@ -37,6 +37,10 @@ pub struct Since {
     pub release_on_trial: Option<Instant>,
     /// Since when k3s runs with an expired TLS certificate, and is not Ready.
     pub certificate_expired: Option<Instant>,
+    /// Since when this server serves, and no other cluster of its lineage prevails.
+    pub prevailing: Option<Instant>,
+    /// Since when a cluster that prevails over this machine's serves next to it.
+    pub yielding: Option<Instant>,
     /// Whether the servers agreed on the keys for encrypting Secrets when the Nodes were last read.
     pub keys_agreed: bool,
     /// When this process last continued after a suspension, as of a paused virtual machine.

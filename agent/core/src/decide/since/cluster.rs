@@ -14,6 +14,7 @@ use crate::decide::heal::{
     notice, still_counts_as_joining,
 };
 use crate::decide::observed::Observed;
+use crate::decide::precedence::{self, Rivalry};
 use crate::decide::since::ages::Since;
 use crate::gossip::Peer;
 use crate::ledger::Data;
@@ -55,6 +56,14 @@ impl Since {
         track_since(&mut self.nodeless, now, lacks_own_node);
         track_since(&mut self.release_on_trial, now, has_unproven_release(seen, &heal.restart));
         track_since(&mut self.certificate_expired, now, expired::is_stuck(seen, heal));
+
+        let (record, peers) = (&*seen.record, &*seen.peers);
+        track_since(&mut self.prevailing, now, seen.serves() && !precedence::is_outranked(record, peers));
+        track_since(
+            &mut self.yielding,
+            now,
+            precedence::find_rivalry(record, peers) == Some(Rivalry::Yields),
+        );
     }
 
     fn update_node_timers(&mut self, seen: &Observed, heal: &HealSeen) {

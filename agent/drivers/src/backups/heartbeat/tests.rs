@@ -54,7 +54,12 @@ fn open_store(machine: &Machine<Idle>, bucket: &str) -> Arc<Store> {
 /// The rules of its warnings after two and a half minutes.
 fn serve(machine: &Machine<Idle>, bucket: &str, former: Option<&str>, restores: bool) -> Vec<String> {
     machine.call_api(async |_| {
-        let (_cluster, serving) = watch::channel(Some((Roster::of(&certificate(2)), certificate(2))));
+        let input = HeartbeatInput {
+            roster: Roster::of(&certificate(2)),
+            certificate: certificate(2),
+            rivalry: None,
+        };
+        let (_cluster, serving) = watch::channel(Some(input));
         let former =
             former.map(|bucket| FormerStore { store: open_store(machine, bucket), is_in_config_files: true });
         let writer = HeartbeatWriter {

@@ -24,6 +24,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         original_returns,
     )
     .long(),
+    Scenario::new(
+        "restore-copy-boots",
+        "the copy of an old drill boots next to the serving cluster, which keeps the floating address",
+        copy_boots,
+    )
+    .long(),
     Scenario::new("restore-twice", "a second restore finds the first one by the scan", restore_twice).long(),
     Scenario::new(
         "restore-twice-seeds",
@@ -115,6 +121,43 @@ fn original_returns(ctx: &mut Context) -> Result<()> {
         wait_for(ctx, host, HAS_NO_ALARM, 30)?;
     }
     await_label(ctx, restored, "restored")
+}
+
+fn copy_boots(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().agents(1).without_muster().unwatched().off()?;
+    let [original, copy] = &lab.hosts[..] else { bail!("two hosts") };
+    lab.hosts.iter().try_for_each(|host| boot_bare(ctx, host))?;
+    create_with_address(ctx, original)?;
+    let saved = Saved::from(original)?;
+    original.power_cut()?;
+    restore(ctx, &saved, copy)?;
+    keeps_address(ctx, copy)?;
+    copy.power_cut()?;
+
+    original.start()?;
+    await_label(ctx, original, "saved")?;
+    keeps_address(ctx, original)?;
+
+    copy.start()?;
+    await_note(ctx, copy, "two-clusters")?;
+    ctx.throughout(15, || run(original, HOLDS_ADDRESS).map(drop))?;
+    run(copy, &format!("! {HOLDS_ADDRESS} && muster why | grep 'keep the original'"))?;
+    run(original, "muster why | grep 'keep this cluster'")?;
+
+    // The original keeps its right through a reboot.
+    original.power_cut()?;
+    ctx.throughout(12, || run(copy, &format!("! {HOLDS_ADDRESS}")).map(drop))?;
+    original.start()?;
+    keeps_address(ctx, original)?;
+
+    copy.power_cut()?;
+    wait_for(ctx, original, HAS_NO_ALARM, 30)
+}
+
+/// Waits until this server has the address, and then long enough for its cluster to count as in use.
+pub(super) fn keeps_address(ctx: &Context, server: &Host) -> Result<()> {
+    wait_for(ctx, server, &format!("muster health --ready && {HOLDS_ADDRESS}"), 120)?;
+    ctx.throughout(15, || run(server, HOLDS_ADDRESS).map(drop))
 }
 
 fn restore_twice(ctx: &mut Context) -> Result<()> {
