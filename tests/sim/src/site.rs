@@ -28,7 +28,8 @@ pub enum SiteLoss {
     OriginalReturns,
     /// A person rewinds etcd without Muster. After its next backup, the cluster is destroyed.
     Rewound,
-    /// A person tries a file on a borrowed machine while the servers are off, and the agents stay on. Perhaps twice.
+    /// A person tries a file on a borrowed machine while the servers are off, and the agents stay on. Perhaps twice,
+    /// and perhaps that machine boots again later.
     Drill,
     /// The servers return after a person has restored a file, and the restored server reboots.
     ReturnsAfterFile,
@@ -152,6 +153,7 @@ impl World {
         let copy = self.cut_power(DAY);
         self.cloud.get_or_insert_default().has_presumed_loss = true;
         self.await_state("the copy serves", |world| copy.iter().all(|one| world.api(*one).is_some()));
+        self.pass(MINUTE);
 
         servers.iter().for_each(|one| self.machine(*one).back = self.now);
         let says = |world: &World, machines: &[u8], rule: Rule| {
@@ -165,15 +167,23 @@ impl World {
                 && says(world, &copy, Rule::TwoClusters)
         });
         self.pass(3 * MINUTE);
-        if self.list_bucket(copy[0]).roster().is_none_or(|roster| roster.era != 1) {
-            self.broken(|| "the copy keeps the store".to_owned());
+        if self.is_store_with_original(copy[0]) {
+            self.broken(|| "the original takes the store from the cluster in use".to_owned());
         }
-        if copy.iter().any(|one| self.address_seen(*one).is_some_and(|address| address.takes_part)) {
-            self.broken(|| "the copy competes for the address".to_owned());
+        if servers.iter().any(|one| self.address_seen(*one).is_some_and(|address| address.takes_part)) {
+            self.broken(|| "the original competes for the address of the cluster in use".to_owned());
         }
 
         self.terminate(&copy);
+        self.pass(3 * MINUTE);
+        if !self.is_store_with_original(servers[0]) {
+            self.broken(|| "the copy keeps the store".to_owned());
+        }
         original.iter().for_each(|one| self.machine(*one).back = self.now);
+    }
+
+    fn is_store_with_original(&mut self, reader: u8) -> bool {
+        self.list_bucket(reader).roster().is_some_and(|roster| roster.era == 1)
     }
 
     /// Whether a cluster may run next to the copy that was restored during its silence.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 
 use super::latest_backup::{await_label, await_note, form, label, prepare};
+use super::second_cluster::keeps_address;
 use super::snapshots::{kept, tells};
 use crate::bucket::Bucket;
 use crate::host::Host;
@@ -15,7 +16,7 @@ use crate::scenarios::context::Context;
 use crate::scenarios::settings::revisions::wait_for;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
-    Scenario::new("restore-switched-off", "a paused cluster is not restored; another one returns next to its copy, and gets the address and the store", switch_off).long(),
+    Scenario::new("restore-switched-off", "a paused cluster is not restored; another one returns next to its copy, and gets the address and the store only once that is given up", switch_off).long(),
     Scenario::new("restore-rolled-back", "the server's disk is rolled back: the backup from after that is the latest", roll_back).long(),
 ];
 
@@ -68,6 +69,7 @@ fn switch_off(ctx: &mut Context) -> Result<()> {
     copy.start()?;
     await_label(ctx, &copy, "stored")?;
     wait_for(ctx, &copy, &format!("{HOLDS_ADDRESS} && muster status | grep 'in the bucket'"), 90)?;
+    keeps_address(ctx, &copy)?;
 
     original.start()?;
     keep_original(ctx, &lab, &original, &copy)
@@ -77,8 +79,8 @@ fn keep_original(ctx: &mut Context, lab: &Lab, original: &Host, copy: &Host) -> 
     await_label(ctx, original, "last")?;
     wait_for(ctx, original, "muster why | grep annulment-refused", 120)?;
     await_note(ctx, copy, "two-clusters")?;
-    wait_for(ctx, copy, &format!("muster why | grep store-shared && ! {HOLDS_ADDRESS}"), 150)?;
-    wait_for(ctx, original, HOLDS_ADDRESS, 60)?;
+    wait_for(ctx, original, &format!("muster why | grep store-shared && ! {HOLDS_ADDRESS}"), 150)?;
+    keeps_address(ctx, copy)?;
     await_label(ctx, copy, "stored")?;
     for host in [original, copy] {
         ctx.fact(&host.name, host.is_unhealthy("--all")?);
@@ -87,7 +89,8 @@ fn keep_original(ctx: &mut Context, lab: &Lab, original: &Host, copy: &Host) -> 
     // The manual's steps.
     run(copy, "muster up --founding never --no-wait && muster reset --give-up-cluster --yes")?;
     ctx.formed(lab, &lab.hosts, 1, 180)?;
-    wait_for(ctx, original, "! muster why | grep annulment-refused", 60)?;
+    wait_for(ctx, original, "! muster why | grep -e annulment-refused -e store-shared", 90)?;
+    wait_for(ctx, original, HOLDS_ADDRESS, 60)?;
     await_label(ctx, original, "last")
 }
 
