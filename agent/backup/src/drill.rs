@@ -560,9 +560,17 @@ fn unpack(
     let history = PasswordHistory::of(settings);
     let passwords = history.newest();
     let rekey = |entries| bootstrap::for_restore(entries, &[passwords], &history);
-    let increment = snapshot::REVISION_INCREMENT;
-    snapshot::write_with_raised_revision(&original, original_bytes, increment, &is_left_out, &rekey, to)
-        .map_err(blame_snapshot)?;
+    let (increment, replacements) = (snapshot::REVISION_INCREMENT, snapshot::Objects::new());
+    snapshot::write_with_raised_revision(
+        &original,
+        original_bytes,
+        increment,
+        &is_left_out,
+        &replacements,
+        &rekey,
+        to,
+    )
+    .map_err(blame_snapshot)?;
 
     let prepared_bytes = snapshot::verify_checksum(&prepared).map_err(bad_backup)?;
     let snapshot::Summary { objects, encryption, .. } =

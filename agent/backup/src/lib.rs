@@ -12,6 +12,7 @@ pub mod exchange;
 pub mod find;
 mod host_paths;
 pub mod make;
+pub mod moved_volumes;
 pub mod pack;
 pub mod rehearsal;
 pub mod rule;

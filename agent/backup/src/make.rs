@@ -35,7 +35,7 @@ use muster_k3s::config::memory_reserve;
 use muster_k3s::etcd::EtcdReader;
 use muster_k3s::passwords::PasswordHistory;
 
-const DATABASE: &str = "server/db/etcd/member/snap/db";
+pub(super) const DATABASE: &str = "server/db/etcd/member/snap/db";
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_FILES: usize = 500;
 /// The timeout for listing the store, which must not prevent a backup if it hangs.

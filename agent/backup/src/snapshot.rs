@@ -30,6 +30,9 @@ pub const REVISION_INCREMENT: u64 = 1_000_000_000;
 /// password that decrypts them.
 const BOOTSTRAP: &[u8] = bootstrap::PREFIX.as_bytes();
 
+/// Kubernetes objects as etcd stores them, by their keys.
+pub type Objects = BTreeMap<Vec<u8>, Vec<u8>>;
+
 /// Maps the backup's bootstrap entries to those that the restored cluster must have.
 pub type Rekey<'a> = &'a dyn Fn(Entries) -> anyhow::Result<Entries>;
 
@@ -138,7 +141,7 @@ pub(super) fn key_of(message: &[u8]) -> Option<&[u8]> {
     field_of(message, KEY)
 }
 
-fn field_of(mut message: &[u8], wanted: u64) -> Option<&[u8]> {
+pub(super) fn field_of(mut message: &[u8], wanted: u64) -> Option<&[u8]> {
     while !message.is_empty() {
         if let (number, Field::Bytes(field)) = take_field(&mut message)?
             && number == wanted
@@ -163,7 +166,7 @@ fn creation(key: &[u8], value: &[u8], revision: u64) -> Vec<u8> {
     [bytes_field(KEY, key), numbers.concat(), bytes_field(VALUE, value)].concat()
 }
 
-fn bytes_field(field: u64, bytes: &[u8]) -> Vec<u8> {
+pub(super) fn bytes_field(field: u64, bytes: &[u8]) -> Vec<u8> {
     const LENGTH_DELIMITED: u64 = 2;
     [varint((field << 3) | LENGTH_DELIMITED), varint(bytes.len() as u64), bytes.to_vec()].concat()
 }
@@ -314,6 +317,26 @@ pub fn list_node_addresses(path: &Path) -> Result<BTreeSet<IpAddr>, SnapshotErro
     Ok(nodes.into_values().flatten().collect())
 }
 
+/// The objects below `prefix` whose key and value are `wanted`, in a snapshot or in the database of a stopped etcd.
+pub(super) fn read_objects(
+    path: &Path,
+    prefix: &str,
+    wanted: &dyn Fn(&[u8], &[u8]) -> bool,
+) -> Result<Objects, SnapshotError> {
+    let (bolt, changes) = open_bucket(path, b"key")?;
+    let mut objects = Objects::new();
+    bolt.for_each_entry(&changes, &mut |revision, change| {
+        if let Some(key) = key_of(change).filter(|key| key.starts_with(prefix.as_bytes())) {
+            match field_of(change, VALUE).filter(|value| !is_tombstone(revision) && wanted(key, value)) {
+                Some(value) => objects.insert(key.to_vec(), value.to_vec()),
+                None => objects.remove(key),
+            };
+        }
+        Ok(())
+    })?;
+    Ok(objects)
+}
+
 pub fn name_of_node(key: &[u8]) -> Option<&str> {
     std::str::from_utf8(key.strip_prefix(b"/registry/minions/")?).ok()
 }
@@ -347,12 +370,13 @@ pub fn is_stale_machine_key(key: &[u8], is_gone: impl Fn(&str) -> bool) -> bool 
     find_node(key).is_some_and(is_gone) || key.starts_with(b"/registry/masterleases/")
 }
 
-/// Prepares the snapshot of an opened backup for k3s: checks it, raises the revision, and removes the keys
-/// for which `should_delete` is true. Leftovers of an earlier attempt next to `target` are removed.
+/// Prepares the snapshot of an opened backup for k3s: checks it, raises the revision, removes the keys for which
+/// `should_delete` is true, and writes the `replacements`. Leftovers of an earlier attempt next to `target` are removed.
 pub fn prepare(
     from: &Path,
     target: &Path,
     should_delete: &dyn Fn(&[u8]) -> bool,
+    replacements: &Objects,
     rekey: Rekey<'_>,
 ) -> Result<(), SnapshotError> {
     let length = verify_checksum(from)?;
@@ -361,20 +385,23 @@ pub fn prepare(
         fs::create_directory(parent, 0o700)?;
     }
     let to = fs::create_new(target)?;
-    write_with_raised_revision(from, length, REVISION_INCREMENT, should_delete, rekey, to).map(drop)
+    write_with_raised_revision(from, length, REVISION_INCREMENT, should_delete, replacements, rekey, to)
+        .map(drop)
 }
 
 /// Rewrites a snapshot with a revision that is higher by `increment`, and marks everything before it as compacted, as
 /// `etcdutl snapshot restore --bump-revision --mark-compacted` does. A client that watched the cluster from a later
 /// revision than the snapshot's must then list again, and does not silently miss writes.
 ///
-/// It also deletes the keys for which `should_delete` is true, and changes local-path's hostPath volumes to require
-/// their directory. A pod whose data was lost then waits, instead of starting on an empty directory.
+/// It also deletes the keys for which `should_delete` is true, writes the `replacements`, and changes local-path's
+/// hostPath volumes to require their directory. A pod whose data was lost then waits, instead of starting on an empty
+/// directory.
 pub fn write_with_raised_revision(
     from: &Path,
     length: u64,
     increment: u64,
     should_delete: &dyn Fn(&[u8]) -> bool,
+    replacements: &Objects,
     rekey: Rekey<'_>,
     to: File,
 ) -> Result<u64, SnapshotError> {
@@ -393,7 +420,7 @@ pub fn write_with_raised_revision(
                 if i64::try_from(revision).is_err() {
                     return Err(SnapshotError::NotEtcd("its counter of changes is too high"));
                 }
-                append_transaction(revision, state, rekey, &mut tree)?;
+                append_transaction(revision, state, replacements, rekey, &mut tree)?;
             }
             b"meta" => {
                 let mut metadata: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
@@ -459,10 +486,11 @@ fn copy_changes(
     Ok(state)
 }
 
-/// Appends one transaction at `revision`, with the deletions and the new bootstrap entries.
+/// Appends one transaction at `revision`, with the deletions, the replacements and the new bootstrap entries.
 fn append_transaction(
     revision: u64,
     FinalState { bootstrap_entries: old_entries, mut to_delete, .. }: FinalState,
+    replacements: &Objects,
     rekey: Rekey<'_>,
     tree: &mut TreeWriter<'_>,
 ) -> Result<(), SnapshotError> {
@@ -475,6 +503,10 @@ fn append_transaction(
     for key in to_delete {
         let tombstone = [&revision_key(revision, index)[..], b"t"].concat();
         tree.put(&tombstone, &deletion(&key))?;
+        index += 1;
+    }
+    for (key, value) in replacements {
+        tree.put(&revision_key(revision, index), &creation(key, value, revision))?;
         index += 1;
     }
     for (id, value) in new_entries.iter().filter(|(id, _)| !old_entries.contains_key(*id)) {
@@ -508,7 +540,9 @@ pub fn fuzz(input: &[u8]) {
     let length = input.len() as u64;
     let Ok(seen) = summary(from.path(), length) else { return };
     let Ok(target) = File::options().read(true).write(true).open(to.path()) else { return };
-    let Ok(revision) = write_with_raised_revision(from.path(), length, 1, &|_| false, &Ok, target) else {
+    let Ok(revision) =
+        write_with_raised_revision(from.path(), length, 1, &|_| false, &Objects::new(), &Ok, target)
+    else {
         return;
     };
     let again = verify_checksum(to.path()).and_then(|length| summary(to.path(), length));
@@ -524,11 +558,8 @@ pub mod testing {
     use super::*;
 
     fn change(key: &str, value: &str) -> Vec<u8> {
-        let mut message = vec![0x0a, key.len() as u8];
-        message.extend(key.as_bytes());
-        message.extend([0x10, 0xac, 0x02, 0x2a, value.len() as u8]);
-        message.extend(value.as_bytes());
-        message
+        let create_revision = vec![0x10, 0xac, 0x02];
+        [bytes_field(KEY, key.as_bytes()), create_revision, bytes_field(VALUE, value.as_bytes())].concat()
     }
 
     /// Changes from revision 2 on; a value of none is a deletion.
@@ -623,7 +654,16 @@ mod tests {
             let _ = std::fs::remove_file(&two);
             let file = muster_sys::edge::fs::create_new(&two).unwrap();
             assert_eq!(
-                write_with_raised_revision(&one, length, REVISION_INCREMENT, gone, &Ok, file).unwrap(),
+                write_with_raised_revision(
+                    &one,
+                    length,
+                    REVISION_INCREMENT,
+                    gone,
+                    &Objects::new(),
+                    &Ok,
+                    file
+                )
+                .unwrap(),
                 11 + REVISION_INCREMENT
             );
             summary(&two, verify_checksum(&two).unwrap()).unwrap()
@@ -653,13 +693,13 @@ mod tests {
             assert_eq!(old, [("0123456789ab".to_owned(), b"salt:data".to_vec())].into());
             Ok(new.clone())
         };
-        prepare(&from, &to, &|_| false, &exchange).unwrap();
+        prepare(&from, &to, &|_| false, &Objects::new(), &exchange).unwrap();
         assert_eq!(
             summary(&to, verify_checksum(&to).unwrap()).unwrap().tokens,
             ["ba9876543210".to_owned()].into()
         );
         let is_new =
             |entries: Entries| if entries == new { Ok(entries) } else { anyhow::bail!("another entry") };
-        prepare(&to, &again, &|_| false, &is_new).unwrap();
+        prepare(&to, &again, &|_| false, &Objects::new(), &is_new).unwrap();
     }
 }

@@ -1,9 +1,15 @@
 //! The warnings that backup and restore commands print about the data in volumes, which no backup contains.
 
+use std::path::Path;
+
 use muster_backup::Manifest;
+use muster_backup::moved_volumes::{Move, MovedVolumes};
 use muster_client::cli::context::Invocation;
+use muster_client::cli::runtime;
 use muster_core::config::Settings;
 use muster_core::types::brief;
+use muster_k3s::Paths;
+use muster_sys::edge::http::Http;
 
 use super::local::LocalBackup;
 
@@ -35,6 +41,30 @@ pub(crate) fn fetch_and_print(ctx: &Invocation, settings: &Settings, id: &str) {
         Ok((_, manifest)) => print_local_claims(&manifest),
         Err(cause) => paragraph!("{NO_VOLUMES} Which claims had local volumes is unknown: {cause:#}."),
     }
+}
+
+/// Lists the volumes that have moved since the backup with this `snapshot`. If this server's data is damaged, that is
+/// unknown, which must not prevent the restore.
+pub(crate) fn find_and_print_moves(snapshot: &Path, paths: &Paths) -> anyhow::Result<MovedVolumes> {
+    let moved = runtime()?.block_on(MovedVolumes::since(snapshot, &Http::new(), paths)).unwrap_or_else(|cause| {
+        paragraph!(
+            "\nWhether a volume has moved to another node since the backup is unknown: {cause:#}. Its pod would \
+             start on the old copy. If you have run muster rebind since then, restore on another server, or first \
+             rename the volume's directory on its former node."
+        );
+        MovedVolumes::default()
+    });
+
+    if !moved.moves.is_empty() {
+        paragraph!(
+            "\nThese volumes have moved since the backup, and the restore does not move them back. Their pods are \
+             left out of the restore, so that their controllers create them on the new node:"
+        );
+        for Move { claim, from, to } in &moved.moves {
+            println!("  {} stays on {} (in the backup: {})", brief(claim), brief(to), brief(from));
+        }
+    }
+    Ok(moved)
 }
 
 /// Prints what is lost when a cluster is restored onto new machines. This is part of the restore's preview.

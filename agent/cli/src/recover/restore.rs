@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, bail};
+use muster_backup::moved_volumes::MovedVolumes;
 use muster_backup::pack::SNAPSHOT;
 use muster_backup::snapshot;
 use muster_backup::store::Store;
@@ -62,6 +63,8 @@ pub(super) fn roll_back_cluster(
     print_summary(&header, &manifest);
     let age = format_age(header.taken_unix);
     print_rollback_plan(&age);
+    let (source, paths) = (scratch.path().join(SNAPSHOT), Paths::of(&settings));
+    let moved = volumes::find_and_print_moves(&source, &paths)?;
     if !args.yes {
         if is_file_path(id) {
             return Ok(exit_unconfirmed());
@@ -72,8 +75,7 @@ pub(super) fn roll_back_cluster(
 
     // A restore after a total loss keeps the CA, but gives the cluster a new ID.
     let predates_loss = header.cluster_id != certificate.cluster_id;
-    let source = scratch.path().join(SNAPSHOT);
-    prepare_snapshot(&source, &header.id, &Paths::of(&settings), &passwords, status, predates_loss)?;
+    prepare_snapshot(&source, &header.id, &paths, &passwords, status, &moved, predates_loss)?;
 
     let request = RecoverRequest {
         after: recovery_number(record.recovery.as_ref()),
@@ -114,6 +116,7 @@ fn prepare_snapshot(
     paths: &Paths,
     passwords: &PasswordHistory,
     status: &Status,
+    moved: &MovedVolumes,
     predates_loss: bool,
 ) -> anyhow::Result<()> {
     // k3s encrypts its bootstrap data with the server password. During a rotation this server may switch passwords
@@ -128,9 +131,10 @@ fn prepare_snapshot(
         *name == status.node.name || status.peers.iter().any(|peer| peer.live && peer.name == *name)
     };
     lost_servers.retain(|name| !is_live(name));
-    let is_left_out =
+    let is_of_lost_server =
         |key: &[u8]| predates_loss && snapshot::is_stale_machine_key(key, |name| lost_servers.contains(name));
-    snapshot::prepare(source, &snapshot_path(paths, id), &is_left_out, &rekey)?;
+    let is_left_out = |key: &[u8]| is_of_lost_server(key) || moved.misplaced_pods.contains(key);
+    snapshot::prepare(source, &snapshot_path(paths, id), &is_left_out, &moved.present_volumes, &rekey)?;
     Ok(())
 }
 

@@ -284,7 +284,7 @@ impl RestoreJob {
         };
         // k3s encrypts its bootstrap data with the server password, which may have changed since the backup.
         let rekey = |entries| bootstrap::for_restore(entries, &[&self.passwords], &self.history);
-        Ok(snapshot::prepare(source, target, &is_left_out, &rekey)?)
+        Ok(snapshot::prepare(source, target, &is_left_out, &snapshot::Objects::new(), &rekey)?)
     }
 
     /// Puts the snapshot and k3s's files in place, after removing what an earlier attempt left.

@@ -7,6 +7,7 @@ pub mod learner;
 pub(super) mod parts;
 mod space;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Deref;
 use std::time::Duration;
@@ -130,6 +131,21 @@ impl<'a> EtcdReader<'a> {
                 return Ok(found);
             }
         }
+    }
+
+    /// The keys below a `prefix` that ends with `/`, and their values, as this member has applied them. It needs no
+    /// quorum.
+    pub async fn entries_below(&self, prefix: &str) -> anyhow::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+        // `0` is the character after `/`, so the range covers exactly the prefix.
+        let end = format!("{}0", prefix.trim_end_matches('/'));
+        let range = json!({ "key": STANDARD.encode(prefix), "range_end": STANDARD.encode(end), "serializable": true });
+
+        let mut entries = BTreeMap::new();
+        for entry in self.range(&range).await?["kvs"].as_array().into_iter().flatten() {
+            let field = |name: &str| STANDARD.decode(entry[name].as_str().unwrap_or_default());
+            entries.insert(field("key")?, field("value")?);
+        }
+        Ok(entries)
     }
 
     async fn range(&self, range: &Value) -> anyhow::Result<Value> {

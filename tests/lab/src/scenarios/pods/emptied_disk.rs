@@ -73,7 +73,7 @@ pub(crate) fn lose_claims(
 }
 
 /// A claim, and its volume as k3s's default storage class provisions it.
-fn build_claim(name: &str, host: &Host, is_expendable: bool) -> [Value; 2] {
+pub(super) fn build_claim(name: &str, host: &Host, is_expendable: bool) -> [Value; 2] {
     let (modes, size) = (json!(["ReadWriteOnce"]), json!({ "storage": "1Mi" }));
     let here = json!({ "key": "kubernetes.io/hostname", "operator": "In", "values": [host.name] });
     let volume = json!({

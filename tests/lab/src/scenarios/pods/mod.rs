@@ -2,6 +2,7 @@
 
 pub(super) mod emptied_disk;
 mod ingress;
+mod moved_volume;
 mod other_cni;
 mod pod_network;
 pub(super) mod pod_test;
@@ -20,4 +21,5 @@ pub(super) const FILES: &[&[Scenario]] = &[
     volumes::SCENARIOS,
     emptied_disk::SCENARIOS,
     volume_recipe::SCENARIOS,
+    moved_volume::SCENARIOS,
 ];
