@@ -6,6 +6,7 @@
 muster_join() (
   set -eu
   umask 077
+  unset MUSTER_SSH
   PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/opt/bin
   host=@HOST@
   port=@PORT@

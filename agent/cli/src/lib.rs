@@ -99,7 +99,9 @@ fn with_settings(command: clap::Command, settings: &[clap::Arg]) -> clap::Comman
 fn parse(line: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Cli, clap::Error> {
     let matches = args::help::add_settings_topic(command()).try_get_matches_from(line)?;
     let cli = Cli::from_arg_matches(&matches)?;
-    Ok(Cli { kubeconfig: remote::read_flags(&matches, &cli.settings), ..cli })
+    let mut levels = std::iter::successors(Some(&matches), |level| Some(level.subcommand()?.1));
+    let takes_yes = levels.any(|level| level.ids().any(|id| id == "yes"));
+    Ok(Cli { kubeconfig: remote::read_flags(&matches, &cli.settings), takes_yes, ..cli })
 }
 
 /// Prints the help that was asked for, or what is wrong with the command line.
@@ -117,9 +119,19 @@ pub fn main() -> ExitCode {
     {
         help.exit();
     }
-    let is_service = parsed.as_ref().is_ok_and(|cli| cli.command.is_run_by_service());
+    let command = parsed.as_ref().ok().map(|cli| &cli.command);
+    let is_service = command.is_some_and(|command| {
+        command.is_run_by_service() || matches!(command, Command::Leave { on_poweroff: true, .. })
+    });
 
     let env = Env::of_process();
+    if let (Some(Command::Run), Some(destination)) = (command, env.ssh()) {
+        // A terminal shows that a person typed it. A service must start, whatever it has inherited.
+        if terminal::Terminal::current().stdin {
+            return ssh::refuse_variable(destination, "this computer");
+        }
+        eprintln!("Warning: muster run always runs on this computer, although MUSTER_SSH is set.");
+    }
     // `MUSTER_SSH` must not send a service's command to another machine.
     let ssh_destination = if is_service { None } else { env.ssh() };
     if let Some(code) = ssh::run_if_asked(ssh_destination) {
@@ -160,6 +172,11 @@ fn execute(cli: Cli) -> ExitCode {
     {
         terminal::screen::error(&error.to_string());
         return ExitCode::from(FAILED);
+    }
+    // `muster up` asks only in one rare case, and names its target then.
+    let needs_confirmation = cli.takes_yes && !is_read_only && !matches!(cli.command, Command::Up { .. });
+    if needs_confirmation && let Err(error) = ctx.announce_target() {
+        return exit_code(Err(error), is_read_only);
     }
     dispatch(ctx, cli.command)
 }

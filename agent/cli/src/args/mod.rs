@@ -51,6 +51,9 @@ pub(super) struct Cli {
     /// The flags that `remote::add_flags` gives to some commands.
     #[arg(skip)]
     pub(super) kubeconfig: Option<remote::Target>,
+    /// Whether the command has the flag `--yes`, given or not.
+    #[arg(skip)]
+    pub(super) takes_yes: bool,
     #[command(subcommand)]
     pub(super) command: Command,
 }

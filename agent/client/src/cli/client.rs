@@ -67,8 +67,8 @@ fn run(cli: Cli, json: bool, kubeconfig: Option<remote::Target>) -> anyhow::Resu
         Command::Why { explain: None, server } => status::why(ctx, &server),
         Command::Health { server, .. } => status::cluster::cluster(ctx, &server),
         Command::Log(args) => status::log::log(ctx, &args),
-        Command::Remove(args) => remove::remove_by_kubeconfig(ctx, require_kubeconfig(ctx)?, &args),
-        Command::Reboot(args) => reboot::reboot_by_kubeconfig(ctx, require_kubeconfig(ctx)?, &args),
+        Command::Remove(args) => remove::remove_by_kubeconfig(ctx, choose_cluster(ctx)?, &args),
+        Command::Reboot(args) => reboot::reboot_by_kubeconfig(ctx, choose_cluster(ctx)?, &args),
         Command::Version => {
             let version = env!("CARGO_PKG_VERSION");
             ctx.print(&serde_json::json!({ "version": version }), || format!("muster {version}\n"))
@@ -79,6 +79,10 @@ fn run(cli: Cli, json: bool, kubeconfig: Option<remote::Target>) -> anyhow::Resu
     code
 }
 
-fn require_kubeconfig(ctx: &Invocation) -> anyhow::Result<&Remote> {
-    ctx.remote.as_ref().context("name the cluster: add --kubeconfig FILE, or --ssh USER@MACHINE")
+/// The cluster that a command is about to change, which this also names to the user.
+fn choose_cluster(ctx: &Invocation) -> anyhow::Result<&Remote> {
+    let remote =
+        ctx.remote.as_ref().context("name the cluster: add --kubeconfig FILE, or --ssh USER@MACHINE")?;
+    ctx.announce_target()?;
+    Ok(remote)
 }

@@ -8,9 +8,12 @@ use muster_core::config::Settings;
 use muster_core::ledger::Record;
 use muster_core::status::Status;
 use muster_core::types::Known;
+use muster_sys::edge::fs;
+use muster_sys::ledger;
 
 use super::remote::Remote;
 use super::status::file::read_at;
+use super::terminal::screen;
 use super::{FAILED, advice, output, print_json, read_ledger_in};
 
 /// One run of a command. Nothing is cached, because the agent and the command itself change the files.
@@ -93,6 +96,39 @@ impl Invocation {
 
     pub fn read_ledger(&self) -> anyhow::Result<Record> {
         read_ledger_in(&self.state_dir())
+    }
+
+    /// Names the host and the cluster that a command is about to change. Every command that takes `--yes` begins
+    /// with this, so that its plan, its question and a script's log all show where it acts.
+    pub fn announce_target(&self) -> anyhow::Result<()> {
+        screen::announce_target(match &self.remote {
+            Some(remote) => format!("At {}, in cluster {}.", remote.server(), remote.read_status()?.cluster),
+            None => self.describe_this_machine(),
+        });
+        Ok(())
+    }
+
+    fn describe_this_machine(&self) -> String {
+        let status = self.status().ok();
+        let host = match status.as_ref().map(|status| (&status.node.name, status.node.address)) {
+            Some((name, Some(address))) => format!("{name} ({address})"),
+            _ => {
+                let name = fs::known_text(Path::new("/proc/sys/kernel/hostname"));
+                name.yes().map_or("this computer", |name| name.trim()).to_owned()
+            }
+        };
+
+        // Only root can read the ledger, but unlike the status it is there while Muster is stopped.
+        let cluster = match (ledger::peek(&self.state_dir()), status) {
+            (Ok(Some(record)), _) => record.certificate.is_some().then_some(record.cluster),
+            (_, Some(status)) => status.certificate.is_some().then_some(status.cluster),
+            (Ok(None), None) => None,
+            (Err(_), None) => return format!("On {host}, whose cluster is unknown."),
+        };
+        match cluster {
+            Some(cluster) => format!("On {host}, in cluster {cluster}."),
+            None => format!("On {host}, which is in no Muster cluster."),
+        }
     }
 
     /// With `--kubeconfig`, explains how to run the recommended commands from here, since messages assume a

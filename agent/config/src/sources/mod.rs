@@ -120,6 +120,11 @@ impl Env {
     }
 
     pub fn ssh(&self) -> Option<&str> {
+        // A value that cannot be read must not count as unset, or the command would change this computer. No
+        // destination has a space, so this one is refused.
+        if self.non_utf8_names.contains("MUSTER_SSH") {
+            return Some("not UTF-8");
+        }
         self.variables.get("MUSTER_SSH").map(|text| text.trim()).filter(|text| !text.is_empty())
     }
 

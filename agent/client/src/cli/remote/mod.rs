@@ -135,6 +135,11 @@ impl Remote {
         Ok(Self { config, http: Http::new(), runtime: runtime()?, cached: Mutex::default() })
     }
 
+    /// The URL of the cluster's API.
+    pub(super) fn server(&self) -> &str {
+        &self.config.server
+    }
+
     pub fn api<'a>(&self, http: &'a Http) -> KubeApi<'a> {
         let authorities = self.config.server_ca.clone().into_bytes();
         let trust = match self.config.server_name.clone() {

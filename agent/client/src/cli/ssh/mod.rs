@@ -5,6 +5,7 @@
 mod connection;
 pub mod files;
 pub mod protocol;
+mod variable;
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, Write};
@@ -17,7 +18,8 @@ use muster_config::Env;
 
 use self::connection::{Connection, Hop, SSH_FAILED};
 use self::protocol::{Reply, Request, receive, send};
-use super::terminal::Terminal;
+use self::variable::Decision;
+use super::terminal::{Terminal, screen};
 use super::{FAILED, USAGE, exit_code, output};
 
 const FLAG: &str = "--ssh";
@@ -28,7 +30,11 @@ pub const SUPPORT_ARCHIVE: &str = "muster-support-";
 /// Runs this process's command on another machine, if it has `--ssh`. The default is from `MUSTER_SSH`.
 pub fn run_if_asked(default_destination: Option<&str>) -> Option<ExitCode> {
     let mut words: Vec<OsString> = std::env::args_os().skip(1).collect();
-    let default_destination = if needs_machine(&words) { default_destination } else { None };
+    let default_destination = match (default_destination, variable::decide(&words)) {
+        (Some(destination), Decision::Refuse(target)) => return Some(refuse_variable(destination, target)),
+        (destination, Decision::Honour) => destination,
+        _ => None,
+    };
     if let Some(destination) = default_destination {
         words.insert(0, format!("{FLAG}={destination}").into());
     }
@@ -64,24 +70,13 @@ pub fn run_if_asked(default_destination: Option<&str>) -> Option<ExitCode> {
     Some(exit_code(code, is_read_only))
 }
 
-/// Whether `MUSTER_SSH` applies: the command needs a machine of the cluster, and no flag says how to reach one.
-fn needs_machine(arguments: &[OsString]) -> bool {
-    let words: Vec<_> =
-        arguments.iter().map(|word| word.to_string_lossy()).take_while(|word| word != "--").collect();
-    let has = |flag: &&str| words.iter().any(|word| word.split('=').next() == Some(*flag));
-    if [FLAG, "--kubeconfig", "--context", "--token-file"].iter().any(has) {
-        return false;
-    }
-
-    // Find the subcommand. Every flag that may precede it takes a value, which is skipped.
-    let takes_value = |word: &str| word == "-o" || (word.starts_with("--") && !word.contains('='));
-    let is_flag_or_value = |at: usize| words[at].starts_with('-') || (at > 0 && takes_value(&words[at - 1]));
-    let mut subcommands = (0..words.len()).filter(|at| !is_flag_or_value(*at)).map(|at| &*words[at]);
-    match subcommands.next() {
-        None | Some("user-data" | "image" | "completion" | "version" | "help") => false,
-        Some("token") => subcommands.next() != Some("new"),
-        Some(_) => true,
-    }
+/// Ends a command that would change `target`, although `MUSTER_SSH` names another machine.
+pub fn refuse_variable(destination: &str, target: &str) -> ExitCode {
+    screen::error(&format!(
+        "MUSTER_SSH is {destination}, but this command would change {target}. Nothing was changed. If that is \
+         what you mean, unset MUSTER_SSH"
+    ));
+    ExitCode::from(USAGE)
 }
 
 /// Splits the value of `--ssh` from the other arguments. `None` without that flag.
@@ -260,33 +255,6 @@ mod tests {
         assert!(is_wanted_result(&arguments, "../copy") && is_wanted_result(&[], "muster-support-1.tar.gz"));
         for to in ["latest", ".profile", "muster-support-1/../.profile"] {
             assert!(!is_wanted_result(&arguments, to), "{to}");
-        }
-    }
-
-    #[test]
-    fn the_variable_applies_unless_the_command_needs_no_machine_or_names_its_cluster() {
-        let applies = |line: &str| needs_machine(&Vec::from_iter(line.split(' ').map(OsString::from)));
-
-        for line in [
-            "status",
-            "--output json backup now",
-            "token rotate",
-            "--cluster version why",
-            "config set a -- --ssh",
-        ] {
-            assert!(applies(line), "{line}");
-        }
-        for line in [
-            "--version",
-            "--output json version",
-            "--output=json token new",
-            "user-data",
-            "status --kubeconfig=admin.yaml",
-            "status --context a",
-            "why --server 10.0.0.1 --token-file token",
-            "why --ssh other",
-        ] {
-            assert!(!applies(line), "{line}");
         }
     }
 }

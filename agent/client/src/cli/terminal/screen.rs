@@ -1,6 +1,7 @@
 //! Terminal handling: how much is printed, how wide, and whether it is redrawn. Also asks for confirmation.
 
 use std::io;
+use std::sync::OnceLock;
 
 use console::{Term, TermTarget};
 
@@ -8,6 +9,9 @@ use super::Terminal;
 
 /// The widest text in columns, because longer lines are hard to read even on a wide screen.
 const MAX_WIDTH: usize = 100;
+
+/// The sentence that names the host and the cluster on which this process acts.
+static TARGET: OnceLock<String> = OnceLock::new();
 
 /// How much a command prints. Without a flag a terminal gets the short form, and a script the long one.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
@@ -57,6 +61,11 @@ pub fn error(text: &str) {
     }
 }
 
+/// Prints where a command acts, before its plan. The question of [`is_confirmed`] repeats it.
+pub(crate) fn announce_target(sentence: String) {
+    eprintln!("{}", TARGET.get_or_init(|| sentence));
+}
+
 /// Whether the action just described is confirmed, by `--yes` or by an answer at the terminal.
 pub fn is_confirmed(yes: bool) -> bool {
     if yes {
@@ -65,6 +74,9 @@ pub fn is_confirmed(yes: bool) -> bool {
     if !Terminal::current().stdin || !Terminal::current().stdout {
         println!("Nothing was done. To do it, add --yes.");
         return false;
+    }
+    if let Some(target) = TARGET.get() {
+        print!("{target} ");
     }
     print!("Continue? [y/N] ");
     // Called only to flush the prompt.

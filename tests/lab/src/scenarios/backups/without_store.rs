@@ -23,6 +23,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     )
     .long(),
     Scenario::new(
+        "restore-by-variable",
+        "with MUSTER_SSH set, the README's restore never makes the workstation a server; a plan names host and cluster",
+        from_workstation,
+    ),
+    Scenario::new(
         "restore-old-token",
         "a file and a token from before a rotation restore the data once no server runs; the agent follows only with the new token",
         with_old_token,
@@ -95,6 +100,27 @@ pub(super) fn expect_refusal(host: &Host, words: &str) -> Result<()> {
     let said = run(host, &format!("{RESTORE} 2>&1; echo exit $?"))?;
     let said = Vec::from_iter(said.split_whitespace()).join(" ");
     ensure!(said.contains(words) && said.ends_with("Nothing was changed exit 1"), "{words}: {said}");
+    Ok(())
+}
+
+fn from_workstation(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().agents(1).without_muster().unwatched().off()?;
+    let [server, desk] = &lab.hosts[..] else { anyhow::bail!("two hosts") };
+    lab.hosts.iter().try_for_each(|host| boot_bare(ctx, host))?;
+    run(server, "muster up --servers 1 --cluster shop")?;
+    Saved::from(server)?.put_on(desk)?;
+    let plan = run(server, "muster leave 2>&1; true")?;
+    server.power_cut()?;
+
+    desk.write_mode("/usr/local/bin/ssh", "#!/bin/sh\necho \"$*\" > /root/logins; exit 255\n", 0o755)?;
+    let said = run(desk, &format!("export MUSTER_SSH=debian@new-server; {RESTORE} 2>&1; true"))?;
+    ensure!(!desk.path("/etc/muster").exists(), "the workstation has become a server: {said}");
+    desk.shell("grep debian@new-server /root/logins")?;
+
+    let target = format!("On {} ({}), in cluster shop.", server.name, server.address());
+    ensure!(plan.starts_with(&target), "{plan}");
+    let plan = run(desk, &format!("{} 2>&1; true", RESTORE.replace(" --yes", "")))?;
+    ensure!(plan.starts_with(&format!("On {}, which is in no Muster cluster.", desk.name)), "{plan}");
     Ok(())
 }
 
