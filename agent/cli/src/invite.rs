@@ -12,6 +12,7 @@ use muster_client::cli::user_data::cloud_config::wrap_invitation;
 use muster_client::cli::user_data::new_machine::{CONFIG_FILE, TOKEN_FILE, quoted};
 use muster_client::cli::user_data::workers::{keep_for_workers, refuse_shared_password};
 use muster_client::cli::{DONE, FAILED, output};
+use muster_config::description::RECORD_FILE;
 use muster_config::{Env, ExplicitSetting, Flags};
 use muster_core::config::Settings;
 use muster_core::config::k3s_flags::{describes_one_machine, plain_key};
@@ -198,6 +199,9 @@ fn files(
         *setting.key.split('.').fold(&mut document, |table, name| &mut table[name]) = setting.value.clone();
     }
     let mut files = read_referenced_files(local_settings.iter().chain(&settings_with_revision))?;
+    if !worker && let Some(record) = fs::read_text(&root.join(RECORD_FILE.trim_start_matches('/')))? {
+        files.push((RECORD_FILE.into(), Zeroizing::new(record)));
+    }
     if let Some(seeds) = document["seeds"].as_array_mut() {
         let new: Vec<Json> =
             servers.iter().map(|at| at.to_string().into()).filter(|seed| !seeds.contains(seed)).collect();

@@ -6,7 +6,7 @@ use std::fmt;
 
 use muster_core::config::compared::{DIGEST_LENGTH, REGISTRIES, SERVER_CONFIG, SettingsSummary, list_parts};
 use muster_core::config::k3s_flags::{plain_key, procedures};
-use muster_core::config::revisions::{PRUNE, Revision};
+use muster_core::config::revisions::{MARKERS, Revision};
 use muster_core::founding::Parameters;
 use muster_core::identity::GroupToken;
 use muster_core::k3s::facts::digest_of;
@@ -93,8 +93,8 @@ impl fmt::Display for Difference {
 pub fn list_differences(before: &Revision, after: &Revision) -> Vec<Difference> {
     let show = |revision: &Revision, name: &str| match (revision.files.get(name), revision.values.get(name)) {
         (Some(text), _) => Some(Value::from(text.len())),
-        // This value only lists the names of pruned files, so it needs no mask.
-        (None, Some(files)) if name == PRUNE => Some(files.clone()),
+        // A marker only lists names, so it needs no mask.
+        (None, Some(names)) if MARKERS.contains(&name) => Some(names.clone()),
         (None, value) => value.map(|value| masked(name, value)),
     };
 
@@ -119,7 +119,7 @@ pub struct PublishedSettings {
     pub token_ids: Vec<String>,
     /// The masked values by their full names, without the defaults of Muster and of the image.
     pub values: BTreeMap<String, Value>,
-    /// The names of the settings that the cluster's revision sets.
+    /// The names of the settings that the cluster's revision sets or has pruned.
     pub revised: BTreeSet<String>,
     parameters: Parameters,
     digests: String,
@@ -138,10 +138,13 @@ impl PublishedSettings {
             }
         }
 
+        let mut revised = loaded.revision.pruned_keys();
+        revised.extend(loaded.revision.values.keys().map(|name| plain_key(name).to_owned()));
+
         Self {
             token_ids: [settings.token_id()].into_iter().chain(previous).collect(),
             values,
-            revised: loaded.revision.values.keys().map(|name| plain_key(name).to_owned()).collect(),
+            revised,
             parameters: settings.parameters(),
             // Files are not compared, so the registries count as empty.
             digests: digests(&loaded.shown, ""),

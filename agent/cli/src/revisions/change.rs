@@ -74,7 +74,12 @@ impl Proposal {
         }
         if lines.is_empty() {
             // No effective value changes. A value only moves between a machine's files and the revision.
-            return describe_differences(&self.before.revision, &self.after.revision);
+            lines = describe_differences(&self.before.revision, &self.after.revision);
+            if self.before.revision.described != self.after.revision.described {
+                lines.push(
+                    "no setting changes. Muster records what the description has, for --prune".to_owned(),
+                );
+            }
         }
         lines
     }
@@ -207,7 +212,8 @@ fn make_proposal(
 
     let mut draft = Draft { checker: &checker, before: &before, revision: before.revision.clone() };
     edit(&mut draft)?;
-    if before.revision.differences(&draft.revision).is_empty() {
+    let has_same_record = before.revision.described == draft.revision.described;
+    if has_same_record && before.revision.differences(&draft.revision).is_empty() {
         return Ok(None);
     }
 

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use muster_client::cli::DONE;
 use muster_client::cli::context::Invocation;
-use muster_config::description::{Applied, Description, FILES_KEY, Mode};
+use muster_config::description::{Applied, Description, FILES_KEY, MASKED_FILE, Mode};
+use muster_config::files::file_kinds::FileKind;
+use muster_config::files::secrets::may_hold_secret;
 use muster_config::flag_files::NamedFile;
 use muster_config::k3s_version;
 use muster_config::sources::revision::check_key;
@@ -26,15 +28,21 @@ use muster_daemon::revisions::named_files::list_named_files;
 /// The exit code of a diff that has found drift. 1 and 2 are errors, as with every command.
 const DRIFT_EXIT_CODE: u8 = 3;
 
+#[derive(Clone, Copy, PartialEq)]
+enum Purpose {
+    Apply(Mode),
+    /// Finds what pruning would change in the machines' settings and files.
+    Compare,
+}
+
 pub(super) fn apply(ctx: &Invocation, file: &Path, mode: Mode, args: ChangeArgs) -> anyhow::Result<u8> {
     let description = Description::read(file).map_err(add_nothing_changed)?;
-    change(ctx, args, &|draft| edit(ctx, draft, &description, mode))
+    change(ctx, args, &|draft| edit(ctx, draft, &description, Purpose::Apply(mode)))
 }
 
 pub(super) fn diff(ctx: &Invocation, file: &Path) -> anyhow::Result<u8> {
     let description = Description::read(file)?;
-    // `Prune` also counts what the cluster has and the description lacks.
-    let differs = preview(ctx, &|draft| edit(ctx, draft, &description, Mode::Prune))?;
+    let differs = preview(ctx, &|draft| edit(ctx, draft, &description, Purpose::Compare))?;
     Ok(if differs { DRIFT_EXIT_CODE } else { DONE })
 }
 
@@ -43,7 +51,7 @@ fn edit(
     ctx: &Invocation,
     draft: &mut Draft<'_>,
     description: &Description,
-    mode: Mode,
+    purpose: Purpose,
 ) -> anyhow::Result<()> {
     if let Some(described) = description.k3s_version() {
         let described = k3s_version(described)?;
@@ -63,15 +71,29 @@ fn edit(
     cluster.missing_elsewhere =
         overview.machines.iter().flat_map(|machine| &machine.lacks).map(PathBuf::from).collect();
 
+    let mode = match purpose {
+        Purpose::Apply(mode) => mode,
+        Purpose::Compare => Mode::Prune,
+    };
     let Applied { revision, warnings } = cluster.apply(current, description, mode)?;
     for warning in warnings {
         eprintln!("Warning: {warning}.");
     }
+    let kept = Vec::from_iter(cluster.list_undescribed(&revision, description));
+    if mode == Mode::Prune && !kept.is_empty() {
+        paragraph!(
+            "These stay, because they did not come from {}: {}. To remove one: muster config unset NAME",
+            description.name,
+            kept.join(", ")
+        );
+    }
 
+    let needs_record =
+        purpose != Purpose::Compare && cluster.is_record_changed(current, &revision, description);
     let changes_this_server =
         !cluster.effective_state(current).differences(&cluster.effective_state(&revision)).is_empty();
     let changes_other_machines = || !list_machines_to_align(paths, current, &revision, &overview).is_empty();
-    if changes_this_server || changes_other_machines() {
+    if needs_record || changes_this_server || changes_other_machines() {
         draft.revision = revision;
     }
     Ok(())
@@ -91,6 +113,17 @@ pub(super) fn export(ctx: &Invocation, to: Option<&Path>) -> anyhow::Result<u8> 
     let values = cluster.list_described_values(&loaded.revision);
     let mut files = cluster.effective_state(&loaded.revision).files;
     files.retain(|name, _| !secret.contains(name));
+
+    let mut masked = Vec::new();
+    for (name, text) in &mut files {
+        // Only the setting that refers to a file tells what is in it. A bare token looks like any other text.
+        let has_unknown_use =
+            FileKind::of(name).is_some_and(FileKind::needs_setting) && !exported.contains(name);
+        if has_unknown_use || may_hold_secret(text) {
+            MASKED_FILE.clone_into(text);
+            masked.push(name.clone());
+        }
+    }
 
     let toml = render(&values, &files)?;
     let mut document = json!({ "settings": values, "files": Vec::from_iter(files.keys()) });
@@ -113,10 +146,13 @@ pub(super) fn export(ctx: &Invocation, to: Option<&Path>) -> anyhow::Result<u8> 
 
     document["to"] = to.display().to_string().into();
     ctx.print(&document, || {
-        format!(
-            "Saved the description in {}. Check its files for secrets before you commit them.\n",
-            to.display()
-        )
+        let mut text = format!("Saved the description in {}.\n", to.display());
+        if !masked.is_empty() {
+            text +=
+                "These files may hold secrets, so they contain only ***, which keeps the cluster's file:\n";
+            text.extend(masked.iter().map(|name| format!("  {name}\n")));
+        }
+        text
     })?;
     Ok(DONE)
 }

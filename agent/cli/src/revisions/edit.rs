@@ -3,12 +3,12 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use muster_config::description::{insert_value, read_file};
 use muster_config::files::content::{Flaw, check_content, detect_kind, list_objects};
 use muster_config::files::file_kinds::{CREDENTIAL_PROVIDERS, FileKind, path_of};
-use muster_config::sources::revision::parse_typed_value;
-use muster_config::{Loaded, argument_name, find_setting, items};
+use muster_config::sources::revision::{check_key, parse_typed_value};
+use muster_config::{Loaded, SetBy, argument_name, find_setting, items};
 use muster_core::config::k3s_flags::plain_key;
 use muster_core::config::revisions::Revision;
 use muster_k3s::config::cluster_files::read_with;
@@ -16,6 +16,7 @@ use muster_sys::edge::fs;
 use serde_json::Value;
 
 use muster_daemon::revisions::check::Checker;
+use muster_daemon::revisions::local_files::read_cluster;
 use muster_daemon::revisions::named_files::{is_carried, list_named_files};
 
 #[derive(Debug, Default, clap::Args)]
@@ -68,30 +69,50 @@ impl Draft<'_> {
         insert_value(&mut self.revision, key.to_owned(), value)
     }
 
-    /// Removes a key or a file. A file is given by its full name in the revision, or by its file name alone.
+    /// Removes a key or a file from the revision. If only the machines' own files have it, it is pruned there.
     pub(super) fn remove_entry(&mut self, given: &str) -> anyhow::Result<()> {
-        let Revision { values, files, .. } = &mut self.revision;
-        if values.remove(given).or_else(|| values.remove(plain_key(given))).is_some() {
+        let values = &mut self.revision.values;
+        let spellings = [given.to_owned(), plain_key(given).to_owned(), format!("{given}+")];
+        if spellings.iter().any(|name| values.remove(name).is_some()) {
             return Ok(());
         }
+        let Some(origin) = self.find_origin(given) else { return self.remove_file(given) };
 
-        let has_given_name = |name: &&String| Path::new(name).file_name() == Path::new(given).file_name();
-        let candidates: Vec<String> = files.keys().filter(has_given_name).cloned().collect();
-        let name = match &candidates[..] {
-            _ if files.contains_key(given) => given,
-            [] => bail!("the cluster's settings have no {given}. To list them: muster config diff"),
-            [name] => name.as_str(),
+        check_key(given)?;
+        self.revision.prune_key(given);
+        ensure!(
+            self.find_origin(given).as_ref() != Some(&origin),
+            "{given} comes from {origin}, and the machines keep that value. To override it: muster config set {given} VALUE"
+        );
+        Ok(())
+    }
+
+    /// What sets a key under the draft. `None` if it is unset, or has Muster's default.
+    fn find_origin(&self, key: &str) -> Option<SetBy> {
+        let in_force = self.before.sources.resolve_for_cluster(&self.revision);
+        Some(find_setting(&in_force, key)?.origin.clone()).filter(|origin| *origin != SetBy::Default)
+    }
+
+    /// A file is given by its full name in a revision, or by its file name alone.
+    fn remove_file(&mut self, given: &str) -> anyhow::Result<()> {
+        let cluster = read_cluster(self.checker.paths, self.before, &Default::default());
+        let in_force = cluster.effective_state(&self.revision).files;
+
+        let has_given_name = |name: &&str| Path::new(name).file_name() == Path::new(given).file_name();
+        let candidates: Vec<&str> = in_force.keys().map(String::as_str).filter(has_given_name).collect();
+        let name = match candidates[..] {
+            _ if in_force.contains_key(given) => given,
+            [] => bail!("the cluster's settings have no {given}. To list them: muster config export"),
+            [name] => name,
             _ => bail!("several files have that name. Choose one: {}", candidates.join(", ")),
         };
-        files.remove(name);
 
-        // A "complete" revision replaces the machines' own files. k3s reads some kinds of file without any setting, and
-        // would fall back to a machine's own copy. So list such a file as pruned, which makes machines delete their
-        // copy.
-        if self.revision.is_complete() && FileKind::of(name).is_some_and(|kind| !kind.needs_setting()) {
+        // Without the revision's file a machine falls back to its own copy, except under a complete revision.
+        let falls_back = self.revision.files.remove(name).is_some() && !self.revision.is_complete();
+        if !falls_back && FileKind::of(name).is_some_and(|kind| !kind.needs_setting()) {
             let mut pruned = self.revision.pruned_files();
             pruned.insert(name.to_owned());
-            self.revision.make_complete(pruned);
+            self.revision.set_pruned_files(pruned);
         }
         Ok(())
     }
@@ -251,6 +272,26 @@ mod tests {
             json!(["auth-token-ttl=9", "quota-backend-bytes=2"])
         );
         assert_eq!(revision.values["k3s.agent-config.kubelet-arg"], json!(["a=1", "b=x=1,y=2"]));
+    }
+
+    #[test]
+    fn a_key_or_file_of_the_machines_own_is_removed_by_its_name() {
+        let server = Server::with_settings("backup.bucket = 'backups'\nseeds = ['10.0.0.1']");
+        server.write("etc/rancher/k3s/registries.yaml", "mirrors: {}\n");
+
+        let revision = edit(&server, |draft| {
+            draft.set_key("backup.bucket", "other", &[]).unwrap();
+            draft.remove_entry("backup.bucket").unwrap();
+            assert_eq!(draft.revision, Revision::default(), "the machine's own value is back");
+
+            draft.remove_entry("backup.bucket").unwrap();
+            draft.remove_entry("registries.yaml").unwrap();
+            for name in ["backup.bucket", "registries.yaml", "healing.grace-s", "seeds"] {
+                assert!(draft.remove_entry(name).is_err(), "{name}");
+            }
+        });
+        assert!(server.checker().load_with(&revision).unwrap().settings.backups.store.is_none());
+        assert_eq!(Vec::from_iter(revision.pruned_files()), ["registries.yaml"]);
     }
 
     #[test]

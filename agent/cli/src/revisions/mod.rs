@@ -47,7 +47,10 @@ pub(super) enum RevisionCommand {
         #[command(flatten)]
         args: ChangeArgs,
     },
-    /// Remove a key or a file from the cluster's settings. Each machine falls back to its own value.
+    /// Remove a key or a file from the cluster's settings.
+    ///
+    /// If the cluster's revision has it, each machine falls back to its own value. If only the machines' own files
+    /// have it, it is removed there.
     #[command(after_help = "Example:\n  muster config unset registries.yaml")]
     Unset {
         /// A key or a file, as muster config diff lists it.
@@ -61,7 +64,7 @@ pub(super) enum RevisionCommand {
     Apply {
         /// A file in the format of muster.toml, as for muster user-data --settings.
         file: PathBuf,
-        /// Also remove the keys and files that are not in the description.
+        /// Also remove the keys and files that you have deleted from the description. Those that it never had stay.
         #[arg(long)]
         prune: bool,
         #[command(flatten)]
@@ -86,10 +89,10 @@ pub(super) enum RevisionCommand {
         /// A description, as for muster config apply.
         file: Option<PathBuf>,
     },
-    /// Print the cluster's description, to keep it in git. Secrets in settings are masked.
+    /// Print the cluster's description, to keep it in git. Secrets are masked.
     #[command(after_help = "Example:\n  muster config export --to cluster")]
     Export {
-        /// Write it to this new directory, with its files. Manifests and registries.yaml may contain secrets.
+        /// Write it to this new directory, with its files.
         #[arg(long, value_name = "DIR")]
         to: Option<PathBuf>,
     },
@@ -183,6 +186,7 @@ pub(super) fn confirm_fewer_servers(ctx: &Invocation, yes: bool) -> anyhow::Resu
         return Ok(());
     }
 
+    ctx.announce_target()?;
     eprintln!("Warning: this lowers the number of servers from {} to {wanted}.", configured.max(live));
     if wanted == 1 {
         eprintln!("The cluster then stops when its only server fails.");

@@ -140,12 +140,12 @@ pub(super) fn list_machines_to_align(
     after: &Revision,
     overview: &Overview,
 ) -> Vec<String> {
-    let changed = before.differences(after);
-    // A complete revision replaces all cluster-wide settings of each machine, instead of overriding only some. So
-    // the first complete revision aligns every key, whether or not its value changes.
-    let becomes_complete = after.is_complete() && !before.is_complete();
-    let changes_key =
-        |key: &String| becomes_complete || changed.iter().any(|name| name.starts_with(key.as_str()));
+    let mut pruned = &after.pruned_keys() - &before.pruned_keys();
+    pruned.extend(&after.pruned_files() - &before.pruned_files());
+    let mut changed = before.differences(after);
+    changed.extend(pruned.iter().map(String::as_str));
+
+    let changes_key = |key: &String| changed.iter().any(|name| name.starts_with(key.as_str()));
     let changes_file = |path: &String| {
         changed.iter().any(|name| path_of(paths, name).is_ok_and(|place| *place.as_os_str() == **path))
     };

@@ -4,12 +4,9 @@
 use std::path::Path;
 
 use muster_client::cli::context::{Invocation, require_root};
-use muster_config::description::Description;
+use muster_config::description::{Description, RECORD_FILE, SETTINGS_DROP_IN};
 use muster_config::files::file_kinds::FileKind;
 use muster_sys::edge::fs;
-
-/// It sorts before the drop-in with the flags of `muster up`, so those flags win.
-const SETTINGS_DROP_IN: &str = "/etc/muster/conf.d/40-description.toml";
 
 pub(crate) fn install(ctx: &Invocation, file: Option<&Path>) -> anyhow::Result<()> {
     let Some(file) = file else { return Ok(()) };
@@ -38,6 +35,7 @@ pub(crate) fn install(ctx: &Invocation, file: Option<&Path>) -> anyhow::Result<(
         }
         write(&file.path, &file.text, 0o600)?;
     }
+    write(Path::new(RECORD_FILE), &description.render_record(), 0o644)?;
     write(
         Path::new(SETTINGS_DROP_IN),
         &description.settings,

@@ -7,28 +7,25 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
 use muster_core::config::k3s_flags::plain_key;
-use muster_core::config::revisions::Revision;
+use muster_core::config::revisions::{Described, Revision};
 use serde_json::{Value as Json, json};
 
 use super::{Description, MASK, is_masked};
 use crate::effective::{SettingsByName, Sources};
 use crate::files::content::{Flaw, check_content, check_shared_flag};
 use crate::files::file_kinds::{FileKind, path_of};
+use crate::items;
 use crate::keys::Scope;
 use crate::sources::revision::{check_key, masked};
-use crate::{SetBy, items};
 
 /// Keys that only decide which machines create the cluster. A machine that was invited later does not have them.
 const CREATION_KEYS: [&str; 2] = ["founders", "machines"];
-/// Options of `muster up` and `muster user-data` set these keys, so the description that created the cluster may lack
-/// them. Pruning one by accident would demote servers or cut clients off.
-const SET_BY_OPTIONS: [&str; 3] = ["servers", "api.floating-address", "k3s.tls-san"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     /// Keeps what the description does not mention.
     Merge,
-    /// Removes what the description does not mention.
+    /// Removes what the description once had, and has no longer.
     Prune,
 }
 
@@ -39,6 +36,8 @@ pub struct Cluster<'a> {
     pub own_files: BTreeMap<String, String>,
     /// The paths of those of `own_files` that another machine needs and lacks.
     pub missing_elsewhere: BTreeSet<PathBuf>,
+    /// What the server's own files have from a description. See [`super::RECORD_FILE`].
+    pub installed: Described,
 }
 
 pub struct Applied {
@@ -59,7 +58,7 @@ impl Cluster<'_> {
             files.remove(&name);
         }
         files.extend(revision.files.clone());
-        Revision { number: revision.number, values, files }
+        Revision { number: revision.number, values, files, ..Revision::default() }
     }
 
     /// The masked values that a description of this cluster needs. The release of k3s is left out, because
@@ -83,27 +82,18 @@ impl Cluster<'_> {
         mode: Mode,
     ) -> anyhow::Result<Applied> {
         let in_force = self.sources.resolve_for_cluster(current);
-        let mut applied = Applied { revision: current.clone(), warnings: Vec::new() };
-        if mode == Mode::Prune {
-            // An empty description is more likely a failed download or template than a wish to remove everything.
-            ensure!(
-                !description.values.is_empty(),
-                "the description has no settings, so it would remove all of them"
-            );
-            applied.revision.values.clear();
-        }
+        // An empty description is more likely a failed download or template than a wish to remove everything.
+        ensure!(
+            mode == Mode::Merge || !description.values.is_empty(),
+            "the description has no settings, so it would remove all of them"
+        );
 
+        let mut applied = Applied { revision: current.clone(), warnings: Vec::new() };
         apply_values(&mut applied, description, &in_force)?;
         self.apply_files(&mut applied, description, current)?;
+        self.record_names(&mut applied.revision, description);
         if mode == Mode::Prune {
-            self.prune_files(&mut applied.revision, description, current);
-            // After pruning, machines ignore the cluster-wide settings in their own files. A machine that joined by
-            // `muster invite` has the image's defaults only in its own file, so copy them into the revision.
-            let image_defaults = self.sources.list_image_defaults(&applied.revision);
-            applied.revision.values.extend(image_defaults);
-
-            let after_pruning = self.sources.resolve_for_cluster(&applied.revision);
-            refuse_lost_options(description, &in_force, &after_pruning)?;
+            self.prune(&mut applied.revision, description);
         }
         Ok(applied)
     }
@@ -128,6 +118,15 @@ impl Cluster<'_> {
                 continue;
             };
 
+            if file.is_masked() {
+                ensure!(
+                    in_force.contains_key(name),
+                    "{} has {MASK} in place of a file that this server does not have. Put the real file there",
+                    file.source
+                );
+                continue;
+            }
+
             let is_same = in_force.get(name) == Some(&file.text);
             // If the file is unchanged and no machine lacks it, avoid a needless restart.
             if is_same && restarts_k3s_when_added(name) && !self.missing_elsewhere.contains(&file.path) {
@@ -143,39 +142,15 @@ impl Cluster<'_> {
             files.insert(name.clone(), file.text.clone());
         }
 
+        let deleted = self.list_deleted(current, description);
         for (name, file) in changed {
-            let others = applied.revision.files.keys().filter(|other| description.has_file(other));
+            let others = applied.revision.files.keys().filter(|other| !deleted.contains(*other));
             match check_content(name, &file.text, others) {
                 Err(Flaw::Ignored(part)) => applied.warnings.push(format!("{}: {part}", file.source)),
                 checked => checked.with_context(|| file.source.clone())?,
             }
         }
         Ok(())
-    }
-
-    /// Removes the files that the description lacks. A file that a setting still names stays, so that a secret
-    /// need not be in the description's directory. The names of pruned files are remembered, because a machine
-    /// with older user-data would bring them back.
-    fn prune_files(&self, next: &mut Revision, description: &Description, current: &Revision) {
-        next.files.retain(|name, _| {
-            description.has_file(name)
-                || path_of(description, name).is_ok_and(|path| description.referenced_paths.contains(&path))
-        });
-
-        let mut pruned = current.pruned_files();
-        pruned.extend(self.effective_state(current).files.into_keys());
-        // Only files that take effect by themselves are pruned. The others do nothing unless a setting names them.
-        pruned.retain(|name| {
-            FileKind::of(name).is_some_and(|kind| !kind.needs_setting()) && !description.has_file(name)
-        });
-        // A "complete" revision is the only source of cluster-wide settings, and lists the files to remove.
-        next.make_complete(pruned);
-    }
-}
-
-impl Description {
-    fn has_file(&self, name: &str) -> bool {
-        self.files.iter().any(|file| file.name.as_deref() == Some(name))
     }
 }
 
@@ -212,27 +187,6 @@ fn apply_values(
                 "{place}: {name} describes one machine, so it only counts for machines that start with this file"
             )),
         }
-    }
-    Ok(())
-}
-
-/// Fails if pruning would silently drop one of `SET_BY_OPTIONS` that the cluster was set up with.
-fn refuse_lost_options(
-    description: &Description,
-    before: &SettingsByName,
-    after: &SettingsByName,
-) -> anyhow::Result<()> {
-    for name in SET_BY_OPTIONS {
-        let Some(old_setting) = before.get(name) else { continue };
-        let stays = after.get(name).is_some_and(|next| next.value == old_setting.value);
-        // A value from a revision does not come from the options with which the cluster was set up.
-        let is_from_revision = matches!(old_setting.origin, SetBy::Revision(_));
-        ensure!(
-            stays || description.values.contains_key(name) || is_from_revision,
-            "the cluster was set up with {name} = {}, which the description lacks. Add that line, so that pruning \
-             does not remove it",
-            old_setting.value
-        );
     }
     Ok(())
 }

@@ -3,10 +3,11 @@
 //! same content as a revision.
 
 mod cluster;
+mod pruning;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -16,6 +17,7 @@ use serde_json::Value as Json;
 use toml::de::{DeTable, DeValue};
 
 pub use self::cluster::{Applied, Cluster, Mode, insert_value};
+pub use self::pruning::{RECORD_FILE, SETTINGS_DROP_IN};
 use crate::SetBy;
 use crate::effective::{SettingsByName, Sources};
 use crate::files::content::{Flaw, check_content, check_referenced_file, detect_kind};
@@ -36,6 +38,10 @@ const MAX_SETTINGS: usize = 2_000;
 const MAX_LEVELS: usize = 10;
 /// What `muster config export` prints in place of a secret.
 const MASK: &str = "***";
+/// What `muster config export` writes in place of a file that may hold a secret.
+pub const MASKED_FILE: &str = "# This file may hold a secret, so it was not exported.\n\
+                               # The next line tells muster config apply to keep the cluster's file.\n\
+                               ***\n";
 
 pub struct DescribedFile {
     /// Its path in the description's directory, with slashes.
@@ -47,13 +53,20 @@ pub struct DescribedFile {
     pub text: String,
 }
 
+impl DescribedFile {
+    /// Whether it only stands for the file that the cluster has.
+    fn is_masked(&self) -> bool {
+        self.text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).eq([MASK])
+    }
+}
+
 pub struct Description {
+    /// The name of the TOML file, which tells the descriptions of one cluster apart.
+    pub name: String,
     /// The TOML text without the key `files`, as a machine reads it. Every line keeps its number.
     pub settings: String,
     pub files: Vec<DescribedFile>,
     values: SettingsByName,
-    /// The paths of all files that the settings name, even if the directory does not have them.
-    referenced_paths: BTreeSet<PathBuf>,
     directory: PathBuf,
     data_dir: PathBuf,
 }
@@ -104,10 +117,10 @@ impl Description {
 
         let directory = fs::directory_of(path).to_owned();
         let mut description = Self {
+            name: path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
             settings,
             files: Vec::new(),
             values,
-            referenced_paths: BTreeSet::new(),
             directory,
             data_dir,
         };
@@ -117,11 +130,18 @@ impl Description {
         Ok(description)
     }
 
-    /// Fails if a value is `MASK`. A running cluster knows the real secret, but a new one would use the mask as
+    /// Fails if a value or a file is `MASK`. A running cluster knows the real secret, but a new one would use the mask as
     /// the secret.
     pub fn refuse_masks(&self) -> anyhow::Result<()> {
         for (name, setting) in &self.values {
             ensure!(!is_masked(&setting.value), "{}: {name} has {MASK} in place of a secret", setting.origin);
+        }
+        for file in &self.files {
+            ensure!(
+                !file.is_masked(),
+                "{} has {MASK} in place of its content. Put the real file there",
+                file.source
+            );
         }
         Ok(())
     }
@@ -246,7 +266,6 @@ impl Description {
     /// The workstation's own file at the full path is never taken.
     fn add_named_files(&mut self) -> anyhow::Result<()> {
         for file in self.list_named_files() {
-            self.referenced_paths.insert(file.path.clone());
             let source = file.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             let local_path = self.directory.join(&source);
             let is_listed = self.files.iter().any(|listed| listed.path == file.path);

@@ -1,8 +1,12 @@
-use muster_core::config::revisions::Revision;
+use std::collections::BTreeSet;
+
+use muster_core::config::revisions::{Described, Revision};
 use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
+
+mod pruning;
 
 const POLICY: &str = "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: []\n";
 const AUDIT_FLAG: &str =
@@ -36,6 +40,7 @@ fn refusal<T>(result: anyhow::Result<T>) -> String {
 struct Server {
     sources: Sources,
     files: BTreeMap<String, String>,
+    installed: Described,
 }
 
 impl Server {
@@ -43,11 +48,17 @@ impl Server {
         let (path, mut sources) = (Path::new("/etc/muster/muster.toml"), Sources::default());
         sources.local.apply_file(path, fragment::parse(path, &description.settings).unwrap());
         let files = description.files.iter().map(|file| (file.name.clone().unwrap(), file.text.clone()));
-        Self { sources, files: files.collect() }
+        let installed = serde_json::from_str(&description.render_record()).unwrap();
+        Self { sources, files: files.collect(), installed }
     }
 
     fn cluster(&self) -> Cluster<'_> {
-        Cluster { sources: &self.sources, own_files: self.files.clone(), missing_elsewhere: BTreeSet::new() }
+        Cluster {
+            sources: &self.sources,
+            own_files: self.files.clone(),
+            missing_elsewhere: BTreeSet::new(),
+            installed: self.installed.clone(),
+        }
     }
 
     /// The next revision, and the names of what it changes.
@@ -177,13 +188,12 @@ fn a_policy_with_which_the_api_would_not_start_is_refused() {
 }
 
 #[test]
-fn a_permanent_key_must_match_and_an_option_is_not_pruned_by_accident() {
+fn a_permanent_key_must_match_and_an_empty_description_prunes_nothing() {
     let server = Server::created_from(&read("cluster = 'shop'\nservers = 5", &[]));
     let apply = |toml: &str, mode| server.cluster().apply(&Revision::default(), &read(toml, &[]), mode);
 
     assert!(refusal(apply("cluster = 'blog'", Mode::Merge)).contains("fixed for the life of a cluster"));
     assert!(refusal(apply("# empty", Mode::Prune)).contains("has no settings"));
-    assert!(refusal(apply("cluster = 'shop'", Mode::Prune)).contains("servers = 5"));
     assert_eq!(apply("servers = 3", Mode::Prune).unwrap().revision.values["servers"], 3);
 
     let applied = apply("founders = 3\nzone = 'a'", Mode::Merge).unwrap();

@@ -65,8 +65,8 @@ impl Sources {
         Some(digest_of(&json!(pairs).to_string())[..DIGEST_LENGTH].to_owned())
     }
 
-    /// The keys in which this machine's files differ from the last import. A key that `revision` sets is left out.
-    /// The list is empty under a complete revision, which replaces all cluster-wide values of the files.
+    /// The keys in which this machine's files differ from the last import. A key that `revision` sets or has
+    /// pruned is left out. The list is empty under a complete revision, which hides all these values.
     fn list_keys_to_import(&self, revision: &Revision) -> Vec<String> {
         let Some(Imported { values: imported, .. }) = &self.imported else { return Vec::new() };
         if revision.is_complete() || self.follows_import() {
@@ -74,7 +74,8 @@ impl Sources {
         }
 
         let local = self.list_importable();
-        let names = local.keys().chain(imported.keys()).filter(|name| !revision.values.contains_key(*name));
+        let is_revised = |name: &str| revision.values.contains_key(name) || revision.is_key_pruned(name);
+        let names = local.keys().chain(imported.keys()).filter(|name| !is_revised(name));
         names.filter(|name| local.get(*name) != imported.get(*name)).cloned().collect()
     }
 
@@ -136,6 +137,17 @@ mod tests {
         assert_eq!(Vec::from_iter(lines.iter().map(|line| &*line.key)), ["servers", "healing.drain-s"]);
         assert!(lines.iter().all(|line| line.winner == SetBy::Imported));
         assert_eq!(worker.find_change_to_import(&none), None);
+    }
+
+    #[test]
+    fn a_pruned_key_is_neither_taken_from_the_import_nor_a_change_to_it() {
+        let mut revision = Revision::default();
+        revision.prune_key("servers");
+
+        let worker = join("role = 'agent'");
+        assert_eq!(value(&worker, &revision, "servers"), Some(json!(3)));
+        assert_eq!(value(&worker, &revision, "pools.gpu.kubelet-arg"), Some(json!(["v=2"])));
+        assert_eq!(join(&FOUNDER.replace("servers = 5", "")).find_differing_key(&revision), None);
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! A machine's effective configuration, with the origin of each value. [`Sources::resolve`] decides which source
 //! wins: this machine's files, the values imported from the servers' files, the revision, or `override.toml`. It reads
-//! no file, so a preview can call it with any revision. A *complete* revision replaces all cluster-wide values of
-//! the files, whereas any other revision overrides only the keys that it sets. Imported values apply only to workers,
-//! and only until a revision is complete. A *table* is a key whose value is a map of k3s flags.
+//! no file, so a preview can call it with any revision. A revision overrides the keys that it sets, and hides the
+//! machine's own values of those that it has *pruned*. A *complete* revision hides all cluster-wide values. Imported
+//! values apply only to workers. A *table* is a key whose value is a map of k3s flags.
 
 mod flags;
 mod import;
+mod own_values;
 mod permanent;
 
 use std::collections::BTreeMap;
@@ -18,6 +19,8 @@ use muster_core::config::revisions::{Imported, Revision};
 use muster_core::types::Why;
 use serde_json::Value as Json;
 
+pub(crate) use self::own_values::is_prunable;
+use self::own_values::{extract_local_part, is_decided_by_cluster};
 use super::files::content::check_shared_flag;
 use super::keys::{Key, Scope, Value, ValueKind};
 use super::merge::{Merged, SetBy, SourcedValue};
@@ -26,15 +29,6 @@ use super::sources::inherited::Inherited;
 use super::sources::k3s_files::{OperatorsFile, PermanentFlags};
 use super::sources::revision::apply_value;
 use super::texts;
-
-/// A machine needs these keys to find its cluster, to download k3s and to reach the database. Images and groups may
-/// differ in them, so its own values stay unless the revision sets them.
-const NEEDED_TO_JOIN: [&str; 7] =
-    ["seeds", "founding-until", "discovery.", "k3s.sources", "k3s.checksums", "k3s.sha256", "k3s.datastore."];
-
-/// The k3s flags that a machine keeps even if the cluster decides their table. Dropping a worker's own taint would
-/// let pods onto its Node, and no preview on a server could show that.
-const LABEL_AND_TAINT_FLAGS: [&str; 2] = ["node-label", "node-taint"];
 
 /// The value of one key, or of one flag in a table. The value is not masked.
 #[derive(Clone)]
@@ -142,9 +136,10 @@ impl Sources {
         self.resolve_keys(revision, &BTreeMap::new()).values
     }
 
-    /// The source that hides this machine's own value of a key, even if that source does not set the key.
-    fn find_deciding_source(&self, key: Key, revision: &Revision) -> Option<SetBy> {
-        if revision.is_complete() {
+    /// The source that hides this machine's own value of a setting, even if that source does not set it. `name` is
+    /// that of the key, or of a flag in it.
+    fn find_deciding_source(&self, key: Key, name: &str, revision: &Revision) -> Option<SetBy> {
+        if revision.is_complete() || revision.is_key_pruned(name) {
             return is_decided_by_cluster(key).then_some(SetBy::Revision(revision.number));
         }
         (import::is_imported(key) && self.follows_import()).then_some(SetBy::Imported)
@@ -154,8 +149,12 @@ impl Sources {
     /// `override.toml`.
     fn resolve_keys(&self, revision: &Revision, overrides: &BTreeMap<String, Json>) -> Effective {
         let mut own = self.local.clone();
-        for key in Key::ALL.iter().filter(|key| self.find_deciding_source(**key, revision).is_some()) {
-            own.reset(*key, extract_local_part(*key, &self.local));
+        for key in Key::ALL {
+            let Some(value) = self.local.get(*key) else { continue };
+            let is_hidden = |name: &str| self.find_deciding_source(*key, name, revision).is_some();
+            if is_hidden(key.name()) || flatten(*key, value).keys().any(|name| is_hidden(name)) {
+                own.reset(*key, extract_local_part(*key, &self.local, is_hidden));
+            }
         }
         self.inherited.apply(&mut own);
         let permanent_warning =
@@ -176,6 +175,9 @@ impl Sources {
         let mut origins = BTreeMap::new();
         for (layer, origin) in layers {
             for (name, value) in layer {
+                if origin == SetBy::Imported && revision.is_key_pruned(name) {
+                    continue;
+                }
                 // Skip a value that does not fit its key. The loader has reported it, or it comes from a newer
                 // Muster.
                 if apply_value(&mut merged, name, value, origin.clone()).is_ok() {
@@ -196,18 +198,6 @@ impl Sources {
         Effective { values, overridden: Vec::new(), permanent_warning, merged, own_tls_san: Vec::new() }
     }
 
-    /// The cluster-wide values that this machine has from its image, and that a revision does not set.
-    pub(crate) fn list_image_defaults(&self, revision: &Revision) -> BTreeMap<String, Json> {
-        let mut values = BTreeMap::new();
-        for (name, setting) in self.resolve_for_cluster(revision) {
-            let is_from_image = setting.origin.is_default() && setting.origin != SetBy::Default;
-            if is_from_image && setting.scope == Scope::Cluster && !is_needed_to_join(&name) {
-                values.insert(name, setting.value);
-            }
-        }
-        values
-    }
-
     /// The keys that this machine overrides on purpose.
     pub fn list_overrides(&self) -> Vec<String> {
         self.overrides.keys().cloned().collect()
@@ -225,7 +215,7 @@ impl Sources {
 
                 for (name, line) in flatten(*key, layer) {
                     let in_force = find_setting(&effective.values, &name);
-                    if let Some(winner) = self.find_winner(*key, &line, in_force, revision) {
+                    if let Some(winner) = self.find_winner(*key, &name, &line, in_force, revision) {
                         lines.push(Overridden::new(*key, &name, &line.origin, winner, path.clone()));
                     }
                 }
@@ -238,6 +228,7 @@ impl Sources {
     fn find_winner(
         &self,
         key: Key,
+        name: &str,
         line: &Setting,
         in_force: Option<&Setting>,
         revision: &Revision,
@@ -249,7 +240,7 @@ impl Sources {
             return None;
         }
 
-        let deciding_source = self.find_deciding_source(key, revision);
+        let deciding_source = self.find_deciding_source(key, name, revision);
         let last_local_source = self.local.origin(key);
         if deciding_source == Some(SetBy::Imported) && line.origin != last_local_source {
             // A later source on this machine has replaced the line, so the import is not the cause.
@@ -285,33 +276,6 @@ impl Overridden {
         let text = format!("{name} in {line} has no effect, because {winner} overrides it. {advice}");
         Self { key: name, text, path, winner }
     }
-}
-
-fn is_decided_by_cluster(key: Key) -> bool {
-    key.scope() == Scope::Cluster && !is_needed_to_join(key.name())
-}
-
-fn is_needed_to_join(name: &str) -> bool {
-    NEEDED_TO_JOIN.iter().any(|start| name.starts_with(start))
-}
-
-/// The part of this machine's value that still applies although the cluster decides the key: the default of the
-/// image or of Muster, and the flags that describe this machine, such as its external address.
-fn extract_local_part(key: Key, local: &Merged) -> Option<SourcedValue> {
-    let last = local.get(key)?;
-    let Value::Table(table) = &last.value else {
-        return local.list_layers(key).into_iter().rfind(|sourced| sourced.origin.is_default()).cloned();
-    };
-
-    // Only the last table counts. The flags of an image's table that it has replaced do not come back.
-    let mut table = table.clone();
-    table.retain(|flag, value| {
-        let describes_machine =
-            LABEL_AND_TAINT_FLAGS.contains(&plain_key(flag)) || check_shared_flag(flag, value).is_err();
-        last.origin.is_default() || describes_machine
-    });
-    let origin = if table.is_empty() { SetBy::Default } else { last.origin.clone() };
-    Some(SourcedValue { value: Value::Table(table), origin })
 }
 
 /// Converts a key's value into settings by their full names. A table becomes one setting for each flag.

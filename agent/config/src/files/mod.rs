@@ -4,4 +4,5 @@
 pub mod content;
 pub mod file_kinds;
 mod registries;
+pub mod secrets;
 pub mod yaml;

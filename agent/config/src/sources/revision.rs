@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 use muster_core::config::k3s_flags::{FlagOwner, describes_one_machine, owner_of_flag, plain_key};
-use muster_core::config::revisions::{PRUNE, Revisions};
+use muster_core::config::revisions::{MARKERS, Revisions};
 use muster_core::types::Known;
 use muster_sys::edge::fs::state::StateFile;
 use muster_sys::edge::fs::{self, text};
@@ -217,8 +217,7 @@ pub(super) fn read(places: &Places, env: &Env, values: &mut SourceValues, stamps
         }
         (None, Known::Absent | Known::Unknown(_)) => Default::default(),
     };
-    // `PRUNE` is a marker among the values, and not a setting.
-    for (name, value) in values.revision.values.iter().filter(|(name, _)| *name != PRUNE) {
+    for (name, value) in values.revision.values.iter().filter(|(name, _)| !MARKERS.contains(&name.as_str())) {
         values.problems.extend(check_value(&path, name, value).err());
     }
 

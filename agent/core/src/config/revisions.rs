@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::k3s_flags::plain_key;
 use crate::types::{CaHash, FormatVersion};
 
 /// How many changes the history keeps.
@@ -23,9 +24,18 @@ const MAX_OLDER: usize = 9;
 const MAX_OLDER_BYTES: usize = 3 << 20;
 
 /// The key in `Revision::values` that marks a revision as complete: it replaces each machine's cluster-wide settings,
-/// instead of overriding some. The value lists the pruned files, which machines remove from their disks. It is not a
-/// field, because Muster 0.7.0 would silently drop an unknown field, whereas it refuses an unknown key.
+/// instead of overriding some. The value lists the pruned files. Only Muster 0.8.0 made a revision complete.
 pub const PRUNE: &str = "prune";
+/// Lists the keys that machines ignore in their own files.
+const PRUNED_KEYS: &str = "pruned-keys";
+/// Lists the files that machines remove from their disks.
+const PRUNED_FILES: &str = "pruned-files";
+/// The keys in `Revision::values` that are not settings. They are not fields, because an older Muster would silently
+/// drop an unknown field, whereas it refuses an unknown key.
+pub const MARKERS: [&str; 3] = [PRUNE, PRUNED_KEYS, PRUNED_FILES];
+
+/// The keys and files that each description has, by the name of its TOML file. Pruning removes nothing else.
+pub type Described = BTreeMap<String, BTreeSet<String>>;
 
 /// The stage of a change. No variant may be added, because older versions could not parse it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -62,6 +72,9 @@ pub struct Revision {
     pub values: BTreeMap<String, Value>,
     /// By names such as `manifests/app.yaml`.
     pub files: BTreeMap<String, String>,
+    /// Empty until a description is applied. It changes no setting, so `differences` leaves it out.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub described: Described,
 }
 
 /// Only the number, because the rest may hold secrets.
@@ -82,9 +95,50 @@ impl Revision {
     }
 
     pub fn pruned_files(&self) -> BTreeSet<String> {
-        let listed = self.values.get(PRUNE).and_then(Value::as_array).into_iter().flatten();
-        let names = listed.filter_map(Value::as_str);
+        let names = self.list_names(PRUNE).chain(self.list_names(PRUNED_FILES));
         names.filter(|name| !self.files.contains_key(*name)).map(str::to_owned).collect()
+    }
+
+    pub fn set_pruned_files(&mut self, names: BTreeSet<String>) {
+        if self.is_complete() { self.make_complete(names) } else { self.set_names(PRUNED_FILES, names) }
+    }
+
+    pub fn pruned_keys(&self) -> BTreeSet<String> {
+        self.list_names(PRUNED_KEYS).map(str::to_owned).collect()
+    }
+
+    pub fn is_key_pruned(&self, name: &str) -> bool {
+        self.list_names(PRUNED_KEYS).any(|pruned| pruned == plain_key(name))
+    }
+
+    /// Makes the machines ignore this key in their own files, as a complete revision does for all keys.
+    pub fn prune_key(&mut self, name: &str) {
+        if !self.is_complete() {
+            let mut names = self.pruned_keys();
+            names.insert(plain_key(name).to_owned());
+            self.set_names(PRUNED_KEYS, names);
+        }
+    }
+
+    /// Makes this part of the revision `whole` prune the same keys and files.
+    pub fn copy_pruning(&mut self, whole: &Self) {
+        if whole.is_complete() {
+            self.make_complete(BTreeSet::new());
+        }
+        self.set_pruned_files(whole.pruned_files());
+        self.set_names(PRUNED_KEYS, whole.pruned_keys());
+    }
+
+    fn list_names(&self, marker: &str) -> impl Iterator<Item = &str> {
+        self.values.get(marker).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
+    }
+
+    fn set_names(&mut self, marker: &str, names: BTreeSet<String>) {
+        if names.is_empty() {
+            self.values.remove(marker);
+        } else {
+            self.values.insert(marker.to_owned(), Vec::from_iter(names).into());
+        }
     }
 
     /// The keys and files that are not the same in both.

@@ -42,13 +42,14 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 fn for_workers(revisions: &Revisions) -> Revisions {
     let mut copy = Revisions { earlier: None, older: Vec::new(), is_partial: true, ..revisions.clone() };
     for revision in [&mut copy.before, &mut copy.after] {
-        // A "complete" revision lists the files to delete among its values. Filtering drops the list, so restore it.
-        let pruned = revision.is_complete().then(|| revision.pruned_files());
+        let whole = revision.clone();
         keep_for_workers(&mut revision.values);
         revision.files.retain(|name, _| agents_need(name));
-        if let Some(pruned) = pruned {
-            revision.make_complete(pruned.into_iter().filter(|name| agents_need(name)).collect());
-        }
+        revision.described.clear();
+        // A revision lists what it prunes among its values. Filtering drops those lists, so restore them.
+        revision.copy_pruning(&whole);
+        revision
+            .set_pruned_files(whole.pruned_files().into_iter().filter(|name| agents_need(name)).collect());
     }
     if let Some(imported) = &mut copy.imported {
         keep_for_workers(&mut imported.values);

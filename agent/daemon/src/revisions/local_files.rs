@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use muster_config::Loaded;
-use muster_config::description::Cluster;
+use muster_config::description::{Cluster, RECORD_FILE};
 use muster_config::files::content::{Flaw, check_content};
 use muster_config::files::file_kinds::{CREDENTIAL_PROVIDERS, FileKind, path_of};
 use muster_core::config::revisions::Revision;
@@ -137,7 +137,10 @@ pub fn read_cluster<'a>(paths: &Paths, loaded: &'a Loaded, compared_names: &BTre
             }
         }
     }
-    Cluster { sources: &loaded.sources, own_files, missing_elsewhere: BTreeSet::new() }
+
+    let record = fs::known_json(&paths.root.join(RECORD_FILE.trim_start_matches('/')));
+    let installed = record.assume_absent("without the record, pruning removes less").unwrap_or_default();
+    Cluster { sources: &loaded.sources, own_files, missing_elsewhere: BTreeSet::new(), installed }
 }
 
 /// Whether a revision could distribute this file, unlike k3s's own manifests or a drop-in with a node address.

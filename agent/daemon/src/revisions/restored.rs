@@ -74,11 +74,8 @@ fn load_for_k3s(checker: &Checker<'_>, whole: &Revision) -> anyhow::Result<Loade
         tracing::warn!("k3s restores the backup without {}, because {path} is missing", lost.setting);
         part.values.retain(|_, value| !value.to_string().contains(&*relative_path));
     }
-    // A "complete" revision replaces each machine's cluster-wide settings, and lists files to delete (prune). That
-    // list is a value outside `k3s.` and `api.`, so `part` has lost it. Put it back.
-    if whole.is_complete() {
-        part.make_complete(whole.pruned_files());
-    }
+    // The lists of what a revision prunes are values outside `k3s.` and `api.`, so `part` has lost them.
+    part.copy_pruning(whole);
     checker.load_with(&part)
 }
 

@@ -56,5 +56,5 @@ impl Server {
 
 pub fn revision(values: &str, files: &[(&str, &str)]) -> Revision {
     let files = files.iter().map(|(name, text)| (name.to_string(), text.to_string())).collect();
-    Revision { number: 1, values: values_of(Path::new(""), values).unwrap(), files }
+    Revision { number: 1, values: values_of(Path::new(""), values).unwrap(), files, ..Revision::default() }
 }

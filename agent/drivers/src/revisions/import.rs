@@ -8,7 +8,7 @@ use std::time::Duration;
 use muster_config::sources::revision::is_for_workers;
 use muster_config::{Loaded, Overridden, SetBy};
 use muster_core::config::k3s_flags::plain_key;
-use muster_core::config::revisions::{Imported, PRUNE, Revisions};
+use muster_core::config::revisions::{Imported, MARKERS, Revisions};
 use muster_core::feature::View;
 use muster_core::types::{Rule, Why};
 use muster_k3s::Paths;
@@ -69,8 +69,8 @@ pub(crate) fn list_ignored_keys(paths: &Paths, loaded: &Loaded, stored: &Revisio
 
 /// The time of the last change of this key, or else of the oldest change in the history.
 fn last_changed_unix(stored: &Revisions, key: &str) -> Option<i64> {
-    // `PRUNE` affects every key, because it decides whether the revision replaces the machines' own settings.
-    let affects_key = |name: &String| plain_key(name) == key || name == PRUNE;
+    // The history does not say which keys a change has pruned, so that counts as a change of every key.
+    let affects_key = |name: &String| plain_key(name) == key || MARKERS.contains(&name.as_str());
     let mut changes = stored.history.iter().rev().filter(|change| change.undone.is_none());
     let last_change = changes.find(|change| change.names.iter().any(affects_key));
     last_change.or(stored.history.first()).map(|change| change.at_unix)

@@ -92,7 +92,7 @@ pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
             format!("{}, and files that a setting names", quote_paths(revision_file_locations)),
             [
                 "`muster config put` carries your files to every machine",
-                "Only that command, `config apply` and `up --settings` write them, and only `--prune` removes yours",
+                "Only that command, `config apply` and `up --settings` write them, and only `--prune` and `config unset` remove yours",
                 "`muster config undo`",
             ],
         ),

@@ -119,10 +119,15 @@ impl RunningCluster {
     fn list_ignored(&self, loaded: &Loaded, new: &PublishedSettings) -> Vec<String> {
         let mut warnings = Vec::new();
         for name in &self.settings.revised {
-            if new.values.get(name).is_some_and(|value| self.settings.values.get(name) != Some(value)) {
-                warnings.push(format!(
+            let Some(value) = new.values.get(name) else { continue };
+            match self.settings.values.get(name) {
+                Some(in_force) if in_force == value => {}
+                Some(_) => warnings.push(format!(
                     "Warning: a revision overrides {name}. To use the value in this file: muster config unset {name}"
-                ));
+                )),
+                None => warnings.push(format!(
+                    "Warning: a revision has pruned {name}. To use it again: muster config set {name} VALUE"
+                )),
             }
         }
 

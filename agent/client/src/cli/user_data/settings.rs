@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use muster_config::description::{DescribedFile, Description};
+use muster_config::description::{DescribedFile, Description, RECORD_FILE};
 use muster_config::{
     Env, ExplicitSetting, Flags, K3sFiles, Loaded, NoK3sFiles, explicit_settings_with, load_with,
 };
@@ -71,6 +71,12 @@ pub(super) fn build_settings(
     let loaded_with_k3s_files = root.load(&given_k3s_files)?;
     warnings.extend(given_k3s_files.check(&loaded_with_k3s_files.settings)?);
     add_k3s_files(&mut files, k3s_files)?;
+
+    if let Some(mut description) = description.filter(|_| !args.worker) {
+        description.drop_overridden(&loaded.sources);
+        let content = Zeroizing::new(description.render_record());
+        files.push(MachineFile { path: RECORD_FILE.into(), is_secret: false, content });
+    }
 
     warnings.extend(warn_of_missing_keys(&settings, &files));
     Ok(MachineSettings { loaded, files, warnings })

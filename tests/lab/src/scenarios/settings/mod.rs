@@ -6,6 +6,7 @@ mod guides;
 mod import;
 mod late_crash;
 mod pools;
+mod pruning;
 pub(super) mod revisions;
 mod revisions_carry;
 mod revisions_undo;
@@ -19,6 +20,7 @@ pub(super) const FILES: &[&[Scenario]] = &[
     import::SCENARIOS,
     late_crash::SCENARIOS,
     pools::SCENARIOS,
+    pruning::SCENARIOS,
     revisions::SCENARIOS,
     revisions_carry::SCENARIOS,
     revisions_undo::SCENARIOS,
