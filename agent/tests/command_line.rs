@@ -171,7 +171,7 @@ fn a_token_that_is_printed_into_a_file_is_hidden_from_other_users() {
 }
 
 #[test]
-fn user_data_goes_to_a_new_private_file_and_replaces_none() {
+fn user_data_goes_to_a_private_file_and_replaces_only_earlier_user_data() {
     use std::os::unix::fs::PermissionsExt;
     let directory = tempfile::tempdir().unwrap();
     let read = |name: &str| fs::read_to_string(directory.path().join(name)).unwrap();
@@ -187,6 +187,11 @@ fn user_data_goes_to_a_new_private_file_and_replaces_none() {
     let (code, _, errors) = user_data(" --to token");
     assert!(code == Some(1) && errors.contains("exists already"), "{errors}");
     assert_eq!(read("token"), token);
+
+    assert_eq!(user_data(" --to out.yaml --servers 5").0, Some(0));
+    assert!(read("out.yaml").contains("servers = 5"));
+    fs::remove_file(directory.path().join("token")).unwrap();
+    assert_eq!(user_data(" --to out.yaml").0, Some(1), "it has the only copy of the token");
 }
 
 /// Each question about the cluster, on a computer without Muster's settings or state.

@@ -7,6 +7,7 @@ pub mod cloud_config;
 mod examples;
 mod first_boot;
 mod floating_address;
+mod founding;
 mod k3s_config;
 mod k3s_files;
 pub mod new_machine;
@@ -21,7 +22,6 @@ mod tests;
 mod users_file;
 pub mod workers;
 
-use std::io::Write;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -32,7 +32,6 @@ use muster_core::config::{FoundingMode, Settings};
 use muster_core::gossip::WantedRole;
 use muster_core::identity::{ClusterKeys, GroupToken};
 use muster_core::types::{Secret, Sha256, server_url};
-use muster_sys::edge::date::today;
 use muster_sys::edge::fs;
 use zeroize::Zeroizing;
 
@@ -41,8 +40,10 @@ use self::first_boot::{FirstBoot, TokenDelivery};
 use self::program::Download;
 use self::running::RunningCluster;
 use self::settings::{MachineSettings, build_settings};
-use super::workstation::{generate_token, read_token_file};
+use super::workstation::{generate_token, is_stream, read_token_file};
 use super::{DONE, Invocation, output};
+
+const COMMENT: &str = "Made by muster user-data. Keep it secret.";
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct UserDataArgs {
@@ -85,7 +86,7 @@ pub struct UserDataArgs {
     /// Omit the token. The machines read it from this secret in AWS, Google Cloud or Azure.
     #[arg(long, value_name = "NAME", requires = "cloud")]
     secret: Option<String>,
-    /// Write the user-data to this new file, instead of printing it.
+    /// Write the user-data to this file, instead of printing it. Only earlier user-data is replaced.
     #[arg(long, value_name = "FILE")]
     to: Option<PathBuf>,
 }
@@ -115,7 +116,11 @@ struct UserData {
 pub fn print_user_data(ctx: &Invocation, args: &UserDataArgs) -> anyhow::Result<u8> {
     if let Some(to) = &args.to {
         let exists = fs::known_there(to).into_result()?.is_some();
-        ensure!(!exists, "{} exists already. Name another file with --to", to.display());
+        ensure!(
+            !exists || may_replace(to, &ctx.flags),
+            "{} exists already. Name another file with --to",
+            to.display()
+        );
     }
 
     let running = ctx.remote.as_ref().map(RunningCluster::read).transpose()?;
@@ -127,9 +132,17 @@ pub fn print_user_data(ctx: &Invocation, args: &UserDataArgs) -> anyhow::Result<
     Ok(DONE)
 }
 
+/// Whether the file is earlier user-data. It stays if the token's file is lost, as it may have the only copy.
+fn may_replace(file: &Path, flags: &Flags) -> bool {
+    let has_token = |path: &Path| is_stream(path) || fs::known_there(path).yes().is_some();
+    let head = format!("#cloud-config\n# {COMMENT}\n");
+    flags.token_file.as_deref().map(Path::new).is_some_and(has_token)
+        && fs::known_text(file).map(Zeroizing::new).yes().is_some_and(|text| text.starts_with(&head))
+}
+
 fn write_out(text: &str, to: Option<&Path>) -> anyhow::Result<()> {
     if let Some(to) = to {
-        return Ok(fs::create_new(to)?.write_all(text.as_bytes())?);
+        return Ok(fs::write_atomic(&std::path::absolute(to)?, text.as_bytes(), 0o600)?);
     }
 
     output::hide_from_other_users();
@@ -172,15 +185,22 @@ fn make_user_data(
     }
     let (program, arm64_program) = choose_programs(args, release_url, &mut notes)?;
     notes.extend(describe_setup(args, settings, token_path)?);
+    notes.extend(founding::warn_of_blocked_restore(settings));
+    let expiry = founding::describe_expiry(settings).filter(|_| may_create_cluster);
     if let Some(running) = running {
         notes.extend(running.preview(&loaded)?);
+        notes.extend(expiry);
+    } else if let Some(expiry) = expiry {
+        founding::refuse_lone_founders(settings)?;
+        notes.push(expiry);
     } else if may_create_cluster {
-        notes.push(describe_boot(settings)?);
+        founding::refuse_lone_founders(settings)?;
+        notes.push(founding::describe_boot(settings));
         notes.push(describe_next_command(args, settings, token_path));
     }
 
     let first_boot = FirstBoot {
-        comment: "Made by muster user-data. Keep it secret.".to_owned(),
+        comment: COMMENT.to_owned(),
         cloud: args.cloud,
         leaves_on_poweroff: args.leave_on_poweroff,
         token: choose_delivery(args, &token, &settings.cluster),
@@ -320,34 +340,6 @@ fn describe_setup(args: &UserDataArgs, settings: &Settings, token_path: &str) ->
 fn has_version_in_path(url: &str) -> bool {
     let is_version = |part: &[u8]| matches!(part, [b'0'..=b'9', b'.', b'0'..=b'9']);
     reqwest::Url::parse(url).is_ok_and(|url| url.path().as_bytes().windows(3).any(is_version))
-}
-
-/// The note on how many machines to boot, and by when. Fails if they would not create exactly one cluster.
-fn describe_boot(settings: &Settings) -> anyhow::Result<String> {
-    let last_day = settings.founding_days.as_ref().map(|days| days.until);
-    if let (Some(last_day), Some(today)) = (last_day, today().yes()) {
-        ensure!(
-            *today <= last_day,
-            "this token could create a cluster only until {last_day}. For a new cluster, name a --token-file that does not exist \
-             yet. To add machines to the existing one, add --founding never"
-        );
-    }
-    let deadline = last_day.map(|day| format!(" by {day}")).unwrap_or_default();
-
-    if !settings.listed_founders.is_empty() {
-        return Ok(format!("Boot the founders with this file{deadline}, and any number of other machines."));
-    }
-    // With at most `2 * votes_needed - 1` machines, two separate groups cannot both collect enough votes.
-    let votes_needed = settings.founders;
-    ensure!(
-        votes_needed > 1,
-        "each machine with this file would create a cluster of its own. Name the one that creates it: --founders ADDRESS"
-    );
-    Ok(format!(
-        "Boot {votes_needed} to {} machines with this file{deadline}. Any number can join later.\n\
-         To boot more at once, add --machines NUMBER.",
-        2 * votes_needed - 1
-    ))
 }
 
 fn describe_next_command(args: &UserDataArgs, settings: &Settings, token_path: &str) -> String {

@@ -5,6 +5,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Parser;
 use muster_config::{Env, NoK3sFiles, load_with};
+use muster_core::founding::Permission;
+use muster_core::types::Known;
 use muster_sys::edge::fs;
 use muster_sys::edge::http::testing::{Server, reply};
 
@@ -256,12 +258,41 @@ fn machines_leave_at_a_power_off_only_if_asked_or_in_a_group() {
 }
 
 #[test]
-fn an_expired_token_only_adds_machines() {
+fn an_expired_or_rotated_token_keeps_automatic_restore_and_creates_no_cluster() {
     let workstation = Workstation::new();
-    workstation.write("token", &format!("muster-2020-01-01-3d-{}\r\n", "0123456789abcdef".repeat(4)));
+    workstation
+        .write("settings.toml", "[backup]\nbucket = 'backups'\nregion = 'eu-west-1'\nrestore = 'latest'\n");
+    let original = workstation.run("").unwrap();
+    let expired = format!("muster-2020-01-01-3d-{}\r\n", "0123456789abcdef".repeat(4));
+    let rotated = format!("muster-next-{}.{}", "ab".repeat(32), workstation.token().unwrap());
 
-    assert!(workstation.refusal("").contains("until 2020-01-04"));
-    assert_eq!(boot(&workstation.run("--founding never").unwrap()).founding, FoundingMode::Never);
+    for (token, cause) in [(expired, "only until 2020-01-04"), (rotated, "has replaced another one")] {
+        workstation.write("token", &token);
+        let again = workstation.run("").unwrap();
+        let notes = again.notes.concat();
+        assert!(
+            notes.contains(cause) && notes.contains("and restore it") && !notes.contains("Boot"),
+            "{notes}"
+        );
+
+        let config = |user_data: &UserData| written_files(&user_data.text).remove(new_machine::CONFIG_FILE);
+        assert_eq!(config(&again), config(&original));
+        let today = muster_sys::edge::date::today();
+        let permission = Permission::of(boot(&again).founding_days, &today, false, &Known::Absent);
+        assert!(matches!(permission, Permission::Closed { .. }), "{permission:?}");
+    }
+    let joining = workstation.run("--founding never").unwrap();
+    assert_eq!(boot(&joining).founding, FoundingMode::Never);
+    assert!(joining.notes.concat().contains("restore no backup automatically"));
+}
+
+#[test]
+fn only_the_keys_of_the_description_are_recorded_for_pruning() {
+    let workstation = Workstation::new();
+    workstation.write("settings.toml", "healing.grace-s = 600\nk3s.tls-san = ['a.example']\n");
+
+    let files = written_files(&workstation.run("--servers 5 --api-name b.example").unwrap().text);
+    assert_eq!(files[muster_config::description::RECORD_FILE], "{\"settings.toml\":[\"healing.grace-s\"]}\n");
 }
 
 #[test]

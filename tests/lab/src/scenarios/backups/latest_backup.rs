@@ -17,7 +17,7 @@ use crate::scenarios::upgrades::mixed;
 /// Muster 0.5.0.
 const RELEASED: &str = "19546a3";
 /// Longer than the silence after which machines without a cloud restore.
-const SILENCE: Duration = Duration::from_secs(400);
+pub(super) const SILENCE: Duration = Duration::from_secs(400);
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(

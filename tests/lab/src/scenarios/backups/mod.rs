@@ -3,6 +3,7 @@
 mod hardened_restore;
 pub(super) mod kept_data;
 pub(super) mod latest_backup;
+mod regenerated;
 mod second_cluster;
 pub(super) mod snapshots;
 mod stores;
@@ -16,6 +17,7 @@ pub(super) const FILES: &[&[Scenario]] = &[
     stores::SCENARIOS,
     hardened_restore::SCENARIOS,
     latest_backup::SCENARIOS,
+    regenerated::SCENARIOS,
     without_store::SCENARIOS,
     switched_off::SCENARIOS,
     second_cluster::SCENARIOS,
