@@ -244,9 +244,13 @@ fn detect_change_by_hand(guide: &Guide) -> Result<()> {
     );
     ensure!(count_starts()? == starts, "Muster has restarted for a timeout");
 
-    let said = guide.run_job("Detect drift", "", 3)?;
-    ensure!(said.contains("healing.grace-s: 450 -> 300"), "{said}");
+    let said = guide.run_job("Detect drift", "", 0)?;
+    ensure!(said.contains("did not come from cluster.toml: healing.grace-s"), "{said}");
+    guide.run_job("Undo a change", "", 0)?;
 
+    run(&guide.server, "muster config set pools.web.labels '[\"example.com/tier=by-hand\"]' --yes")?;
+    let said = guide.run_job("Detect drift", "", 3)?;
+    ensure!(said.contains(r#"["example.com/tier=by-hand"] -> ["example.com/tier=edge"]"#), "{said}");
     guide.run_job("Undo a change", "", 0)?;
     guide.run_job("Detect drift", "", 0).map(drop)
 }

@@ -74,9 +74,11 @@ fn replace_files(ctx: &Context, servers: &[Host], worker: &Host) -> Result<()> {
     wait_for(ctx, worker, &has_max_pods(60), 120)
 }
 
-/// Deletes the pool's labels from the description, and returns that.
+/// Applies the exported description, deletes the pool's labels from it, and returns that.
 fn prune(ctx: &mut Context, server: &Host, all: &[Host]) -> Result<String> {
-    run(server, "muster config export --to /root/git && sed -i /tier=gpu/d /root/git/cluster.toml")?;
+    run(server, "muster config export --to /root/git")?;
+    config(ctx, server, "first_apply_seconds", "apply /root/git/cluster.toml --prune", true)?;
+    run(server, "sed -i /tier=gpu/d /root/git/cluster.toml")?;
     config(ctx, server, "prune_seconds", "apply /root/git/cluster.toml --prune", true)?;
     for host in all {
         host.shell(HAS_NO_LABELS)?;
