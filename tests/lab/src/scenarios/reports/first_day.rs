@@ -57,7 +57,12 @@ fn boot_with_mistakes(ctx: &mut Context) -> Result<()> {
     let old_token = format!("muster-2020-01-01{}", &token["muster-2020-01-01".len()..]);
     user.run(ctx, &format!("printf %s '{old_token}' > {token_file}"))?;
     let again = format!("muster user-data --token-file {token_file} >/dev/null");
-    expect_output(ctx, &user, &format!("{{ {again}; }}"), &["only until 2020-01-04", "code 1"])?;
+    expect_output(
+        ctx,
+        &user,
+        &format!("{{ {again}; }}"),
+        &["cannot create a second cluster", "only until 2020-01-04", "code 0"],
+    )?;
     user.run(ctx, &format!("cp {}.token {}.token", first.name, twin.name))?;
 
     pretend_little_memory(small)?;
