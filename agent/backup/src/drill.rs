@@ -32,7 +32,7 @@ use super::snapshot::SnapshotError;
 use super::verify::verify_database;
 use super::{Finder, snapshot};
 use muster_k3s::config::place;
-use muster_k3s::config::render::{UNSET_VARIABLES, WantedFile, unit_path};
+use muster_k3s::config::render::{UNSET_VARIABLES, WantedFile, unit_path, unit_setting_path};
 use muster_k3s::etcd::bolt::BoltError;
 use muster_k3s::etcd::bootstrap;
 use muster_k3s::passwords::PasswordHistory;
@@ -746,9 +746,9 @@ PrivateTmp=yes
 ProtectSystem=strict
 ProtectControlGroups=yes
 ProtectKernelTunables=yes
-ReadWritePaths={at}
+ReadWritePaths={writable}
 TemporaryFileSystem=/etc/rancher /run:mode=0755
-BindReadOnlyPaths=-{data}:{at}/k3s/data
+BindReadOnlyPaths=-{data}:{writable}/k3s/data
 NoNewPrivileges=yes
 Nice=19
 OOMScoreAdjust=1000
@@ -767,7 +767,8 @@ ExecStartPost={muster} backup count {at}
 ExecStopPost=-/usr/bin/env rm -rf {at}/open {at}/snapshot {at}/k3s/server
 Restart=no
 ",
-        data = unit_path(&paths.data_dir.join("data")),
+        writable = unit_setting_path(sandbox),
+        data = unit_setting_path(&paths.data_dir.join("data")),
         timeout = find_drill_timeout(sandbox).as_secs(),
     )
 }

@@ -44,7 +44,7 @@ const TOKEN: &str = "use k3s.token-file";
 pub const NETWORK: &str = "use k3s.cluster-cidr";
 pub const SERVICES: &str = "use k3s.service-cidr";
 
-pub const FLAGS: [(&str, FlagOwner, Change); 124] = [
+pub const FLAGS: [(&str, FlagOwner, Change); 126] = [
     ("advertise-address", Muster("it is the node's address: use node-ip or interface"), ForLife),
     ("advertise-port", Muster(ADDRESS), ForLife),
     ("agent-token", Membership(AGENT_TOKEN), ForLife),
@@ -52,6 +52,7 @@ pub const FLAGS: [(&str, FlagOwner, Change); 124] = [
     ("airgap-extra-registry", ServersAndAgents, RollingRestart),
     ("alsologtostderr", ServersAndAgents, RollingRestart),
     ("apiserver-bind-address", Muster(ADDRESS), ForLife),
+    ("apiserver-lb-policy", ServersAndAgents, RollingRestart),
     ("apiserver-port", Muster(ADDRESS), ForLife),
     ("bind-address", Muster(ADDRESS), ForLife),
     ("cluster-cidr", SharedSetting("k3s.cluster-cidr"), ForLife),
@@ -105,6 +106,7 @@ pub const FLAGS: [(&str, FlagOwner, Change); 124] = [
     ("etcd-snapshot-dir", Servers, RollingRestart),
     ("etcd-snapshot-name", Servers, RollingRestart),
     ("etcd-snapshot-reconcile-interval", Servers, RollingRestart),
+    ("etcd-snapshot-restrictions", Servers, RollingRestart),
     ("etcd-snapshot-retention", Servers, RollingRestart),
     ("etcd-snapshot-schedule-cron", Servers, RollingRestart),
     ("flannel-backend", SharedSetting("k3s.flannel-backend"), pod_network("vxlan")),

@@ -1,8 +1,10 @@
 //! Renders k3s's files: config.yaml, token files, the systemd unit and the OpenRC script. Both services run the
 //! gate (`muster gate`) before every start.
 
+mod quoting;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use muster_core::config::discovery::{CloudKind, CloudSettings, GCP_KUBELET_GRACE};
@@ -12,6 +14,10 @@ use muster_sys::edge::net::netif::Address;
 use muster_sys::edge::systemd::InitKind;
 use serde_json::Value;
 
+pub use self::quoting::{
+    openrc_path, openrc_shell_arguments, shell_word, unit_path, unit_setting_path, unit_whole_value,
+    without_variables,
+};
 use super::config_file::with_checksum;
 use super::spec::K3sSpec;
 use crate::Paths;
@@ -207,21 +213,14 @@ WantedBy=multi-user.target
     )
 }
 
-/// A path as a word of a unit's command line.
-pub fn unit_path(path: &Path) -> String {
-    let text = path.display().to_string().replace('%', "%%");
-    if text.contains(|c: char| c.is_whitespace() || c == '"' || c == '\\') {
-        return format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""));
-    }
-    text
-}
-
 /// The OpenRC script. supervise-daemon starts k3s again without running `start_pre`, so the gate is also part
 /// of the command.
 pub fn openrc_text(role: K3sRole, flags: &str, paths: &Paths) -> String {
     let (service, muster, k3s) = (role.service(), shell_word(&paths.muster), shell_word(&paths.binary));
     let (state, data) = (shell_word(&paths.state_dir), shell_word(&paths.data_dir));
     let gate = format!("{muster} gate {role} --state-dir {state} --k3s-data-dir {data}");
+    let arguments =
+        openrc_shell_arguments(&format!("unset {UNSET_VARIABLES}; {gate} && exec {k3s} {role}{flags}"));
     format!(
         r#"#!/sbin/openrc-run
 # Written by muster; changes are overwritten.
@@ -230,7 +229,7 @@ description="k3s {role}, under the gate of muster"
 supervisor=supervise-daemon
 name={service}
 command=/bin/sh
-command_args="-c 'unset {UNSET_VARIABLES}; {gate} && exec {k3s} {role}{flags}'"
+command_args={arguments}
 output_log=/var/log/{service}.log
 error_log=/var/log/{service}.log
 pidfile=/run/{service}.pid
@@ -258,18 +257,6 @@ start_pre() {{
 }}
 "#
     )
-}
-
-/// A path inside the script's quoted command, without anything that a shell would split.
-pub fn shell_word(path: &Path) -> String {
-    let mut word = String::new();
-    for c in path.display().to_string().chars() {
-        if !(c.is_ascii_alphanumeric() || "/._-+".contains(c)) {
-            word.push('\\');
-        }
-        word.push(c);
-    }
-    word
 }
 
 #[cfg(test)]

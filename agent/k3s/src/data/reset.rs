@@ -12,7 +12,10 @@ use muster_sys::edge::systemd::InitKind;
 
 use super::discard;
 use crate::Paths;
-use crate::config::render::{UNSET_VARIABLES, WantedFile, config_text, shell_word, unit_path, with_secrets};
+use crate::config::render::{
+    UNSET_VARIABLES, WantedFile, config_text, openrc_path, openrc_shell_arguments, shell_word, unit_path,
+    unit_whole_value, with_secrets,
+};
 use crate::config::spec::K3sSpec;
 
 /// Name of the service that runs the reset. It must not begin with `k3s`, or k3s's own scripts would treat it
@@ -78,7 +81,7 @@ fn restore_option(path: Option<String>) -> String {
 fn systemd_unit(paths: &Paths, files: &ResetFiles, snapshot: Option<&Path>) -> String {
     let restore_flags = restore_option(snapshot.map(unit_path));
     let (k3s, config) = (unit_path(&paths.binary), unit_path(&files.config));
-    let log = files.log.display().to_string().replace('%', "%%");
+    let log = unit_whole_value(&files.log);
     format!(
         "# Written by muster for one recovery.
 [Unit]
@@ -100,17 +103,21 @@ TimeoutStopSec=20
 
 fn openrc_script(paths: &Paths, files: &ResetFiles, snapshot: Option<&Path>) -> String {
     let restore_flags = restore_option(snapshot.map(shell_word));
-    let (k3s, config, log) = (shell_word(&paths.binary), shell_word(&files.config), files.log.display());
+    let (k3s, config, log) = (shell_word(&paths.binary), shell_word(&files.config), openrc_path(&files.log));
+    let arguments = openrc_shell_arguments(&format!(
+        "umask 077; unset {UNSET_VARIABLES}; \
+         exec timeout {TIMEOUT_SECONDS} {k3s} server --cluster-reset --config {config}{restore_flags}"
+    ));
     format!(
         r#"#!/sbin/openrc-run
 # Written by muster for one recovery.
 
 description="k3s resets the members of etcd to this server"
 command=/bin/sh
-command_args="-c 'umask 077; unset {UNSET_VARIABLES}; exec timeout {TIMEOUT_SECONDS} {k3s} server --cluster-reset --config {config}{restore_flags}'"
+command_args={arguments}
 command_background=yes
-output_log="{log}"
-error_log="{log}"
+output_log={log}
+error_log={log}
 pidfile=/run/{SERVICE}.pid
 "#
     )

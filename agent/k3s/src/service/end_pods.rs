@@ -16,7 +16,7 @@ use nix::unistd::Pid;
 
 use super::pod_processes::{PodProcess, Pods, ProcessKind, Tracker};
 use super::{pod_mounts, pod_network};
-use crate::config::render::DEFAULT_SHUTDOWN_GRACE;
+use crate::config::render::{DEFAULT_SHUTDOWN_GRACE, without_variables};
 
 const SERVICE: &str = "muster-end-pods";
 /// A cache of the grace periods in seconds, by pod UID. It is needed because neither the API nor containerd
@@ -165,8 +165,8 @@ impl EndPods {
         let unit = format!("--unit={SERVICE}");
         // Run this very binary, because an upgrade may have replaced the file with another version.
         let program = format!("/proc/{}/exe", std::process::id());
-        let data_dir = format!("--k3s-data-dir={}", self.k3s_data_dir.display());
-        let grace_dir = format!("--grace-dir={}", self.grace_dir.display());
+        let data_dir = without_variables(&format!("--k3s-data-dir={}", self.k3s_data_dir.display()));
+        let grace_dir = without_variables(&format!("--grace-dir={}", self.grace_dir.display()));
         let mut arguments = vec![
             "--quiet",
             "--collect",

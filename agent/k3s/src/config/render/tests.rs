@@ -1,5 +1,7 @@
 //! Golden files of everything that is rendered, and the refusals of the specification.
 
+use std::path::Path;
+
 use std::collections::BTreeMap;
 
 use muster_core::config::K3sSettings;

@@ -8,6 +8,7 @@ mod host;
 mod kubelet;
 pub(super) mod memory;
 mod metadata;
+mod odd_paths;
 mod provider_id;
 
 use super::Scenario;
@@ -22,4 +23,5 @@ pub(super) const FILES: &[&[Scenario]] = &[
     provider_id::SCENARIOS,
     bad_host::SCENARIOS,
     bad_input::SCENARIOS,
+    odd_paths::SCENARIOS,
 ];
