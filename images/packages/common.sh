@@ -86,7 +86,8 @@ left_by_a_purge() {
   fi
   for service in k3s k3s-agent; do
     unit=/etc/systemd/system/$service.service
-    [ -f "$unit" ] || continue
+    # Advise nobody to delete a k3s that Muster did not install.
+    grep -qs '^ExecCondition=.*/muster gate ' "$unit" || continue
     echo "muster: left: $unit, /usr/local/bin/k3s, its data in /var/lib/rancher/k3s and its configuration in /etc/rancher"
     echo "muster: $service goes on running and starts at boot. To remove it for good: systemctl disable --now $service, then delete these files"
   done

@@ -25,6 +25,8 @@ pub enum StepOutcome {
     AlreadySo,
     /// Somebody else changed it since the check, so it was not touched.
     ChangedByOthers(String),
+    /// A revert has kept the change, because other software may need it.
+    Kept(String),
     /// It failed, and the old state remains.
     Failed(String),
 }
@@ -41,7 +43,7 @@ pub struct StepReport {
 
 impl StepReport {
     pub fn succeeded(&self) -> bool {
-        matches!(self.outcome, StepOutcome::Done | StepOutcome::AlreadySo)
+        matches!(self.outcome, StepOutcome::Done | StepOutcome::AlreadySo | StepOutcome::Kept(_))
     }
 }
 

@@ -112,6 +112,7 @@ pub fn render_reports(reports: &[StepReport]) -> String {
         let _ = match &report.outcome {
             StepOutcome::Done => writeln!(text, "done       {}", report.what),
             StepOutcome::AlreadySo => writeln!(text, "already so {}", report.what),
+            StepOutcome::Kept(cause) => writeln!(text, "kept       {}: {cause}", report.what),
             StepOutcome::ChangedByOthers(cause) => writeln!(text, "left alone {}: {cause}", report.what),
             StepOutcome::Failed(cause) => {
                 writeln!(text, "failed     {} ({}): {cause}", report.what, level(report.level))

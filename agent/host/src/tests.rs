@@ -3,6 +3,7 @@
 
 mod bad_input;
 mod boot;
+mod shared;
 
 use std::path::Path;
 

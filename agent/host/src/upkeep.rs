@@ -97,7 +97,7 @@ fn find_failure(reports: &[&StepReport]) -> Option<String> {
     }
     reports.iter().find_map(|report| match &report.outcome {
         StepOutcome::Failed(cause) | StepOutcome::ChangedByOthers(cause) => Some(cause.clone()),
-        StepOutcome::Done | StepOutcome::AlreadySo => None,
+        StepOutcome::Done | StepOutcome::AlreadySo | StepOutcome::Kept(_) => None,
     })
 }
 

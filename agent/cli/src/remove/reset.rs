@@ -25,6 +25,7 @@ use muster_k3s::config::own;
 use muster_k3s::config::spec::Passwords;
 use muster_k3s::data::data_mounts;
 use muster_k3s::data::discard::{self, Rename};
+use muster_k3s::service::other_kubernetes;
 use muster_sys::edge::fs;
 use muster_sys::edge::fs::mounts::Mounts;
 use muster_sys::edge::net::netif;
@@ -70,6 +71,10 @@ fn founds_alone(settings: &Settings) -> Option<String> {
 /// The renames that a reset performs: k3s's database first, and Muster's state files into `before-reset-N` last.
 fn moves(paths: &Paths, mounts: &Mounts) -> anyhow::Result<Vec<Rename>> {
     let mut moves = discard::plan(paths, mounts)?;
+    // RKE2 keeps its node password in the same file, and its cluster would reject the node without it.
+    if other_kubernetes::has_rke2(&paths.root) {
+        moves.retain(|step| step.from != paths.node_password());
+    }
     let names = fs::known_names(&paths.state_dir).into_result()?.unwrap_or_default();
     let number = (1..).find(|number| !names.contains(&format!("before-reset-{number}"))).unwrap_or(1);
     let aside = paths.state_dir.join(format!("before-reset-{number}"));

@@ -15,17 +15,7 @@ pub(crate) const VOLUMES: &str = "storage";
 /// The entries that k3s creates in its data directory. Anything else there does not belong to k3s.
 const IN_DATA_DIR: [&str; 3] = ["server", "agent", "data"];
 /// This list and the next two are relative to the root directory.
-const K3S_PATHS: [&str; 9] = [
-    "etc/rancher/k3s",
-    "etc/rancher/node",
-    "var/lib/kubelet",
-    "var/lib/cni",
-    "var/log/pods",
-    "var/log/containers",
-    "run/k3s",
-    "run/flannel",
-    "etc/logrotate.d/k3s",
-];
+const K3S_PATHS: [&str; 2] = ["etc/rancher/k3s", "etc/logrotate.d/k3s"];
 const K3S_UNITS: [&str; 4] = [
     "etc/systemd/system/k3s.service",
     "etc/systemd/system/k3s-agent.service",
@@ -55,14 +45,20 @@ pub(crate) fn has_musters_unit(root: &Path) -> Result<Option<bool>, Unread> {
     Ok(Some(units.iter().all(|text| is_musters_service(text))))
 }
 
-/// The files of k3s. Its units come last, because a second attempt needs them to recognise Muster's k3s.
-pub(crate) fn list_k3s_paths(paths: &Paths, with_volumes: bool) -> anyhow::Result<Vec<PathBuf>> {
+/// The data that was moved aside, and the local volumes if they are wanted. Both may be from an earlier installation.
+pub(super) fn list_data_paths(paths: &Paths, with_volumes: bool) -> anyhow::Result<Vec<PathBuf>> {
     let data_moved_aside = discarded::list(&paths.data_dir)?;
     let mut files: Vec<PathBuf> = data_moved_aside.into_iter().map(|directory| directory.path).collect();
-    files.extend(IN_DATA_DIR.map(|name| paths.data_dir.join(name)));
     if with_volumes {
         files.push(paths.data_dir.join(VOLUMES));
     }
+    Ok(drop_missing(files))
+}
+
+/// The files that only k3s uses. Its units come last, because a second attempt needs them to recognise Muster's k3s.
+pub(crate) fn list_k3s_paths(paths: &Paths, with_volumes: bool) -> anyhow::Result<Vec<PathBuf>> {
+    let mut files = list_data_paths(paths, with_volumes)?;
+    files.extend(IN_DATA_DIR.map(|name| paths.data_dir.join(name)));
     files.extend(K3S_PATHS.map(|path| paths.root.join(path)));
     let links = ["kubectl", "crictl", "ctr"].map(|name| paths.binary.with_file_name(name));
     for link in links {

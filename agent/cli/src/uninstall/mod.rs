@@ -8,6 +8,7 @@
 //! The guard checks that the cluster can do without this machine's data. Every step can be repeated, and the
 //! binary is deleted last, so running the command again continues after an interruption.
 
+mod host;
 pub(super) mod installed;
 pub(super) mod kept;
 
@@ -26,10 +27,11 @@ use muster_core::decide::heal::LeaveRequest;
 use muster_core::gossip::Role;
 use muster_core::ledger::Data;
 use muster_core::order::check::own::Exit;
-use muster_core::profile::{self, RowKind};
 use muster_core::types::Known;
-use muster_host::{LocalMachine, StepReport, Tree};
-use muster_k3s::service::leftovers;
+use muster_host::Tree;
+use muster_k3s::config::config_file::musters_keys;
+use muster_k3s::release::verified;
+use muster_k3s::service::leftovers::Ownership;
 use muster_k3s::settings::explicit_settings;
 use muster_k3s::{PACKAGED_MUSTER, Paths};
 use muster_sys::edge::fs::mounts::Mounts;
@@ -69,13 +71,23 @@ pub(super) struct UninstallArgs {
 struct Uninstall {
     args: UninstallArgs,
     paths: Paths,
-    /// False where k3s was installed by somebody else. It then stays, with the host settings that it needs.
-    owns_k3s: bool,
+    k3s: K3s,
+    /// What belongs to k3s in the places that it may share with other software.
+    ownership: Ownership,
     /// Whether the machine first leaves its cluster in an orderly way, only stops, or needs neither.
     exit: Exit,
     check: WipeCheck,
     /// The backups, token and old data that are not deleted. `None` with `--purge`.
     kept: Option<KeptFiles>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum K3s {
+    Musters,
+    /// Somebody else has installed it. It stays, with the host settings that it needs.
+    Foreign,
+    /// Muster has not set up k3s here, and none has run. Any files that were prepared for it stay.
+    NeverSetUp,
 }
 
 /// What the ledger says about this machine.
@@ -112,7 +124,8 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
     let exit = Exit::of(ledger.may_be_member, status.as_ref().and_then(status::current), is_muster_enabled);
     let plan = Uninstall {
         args,
-        owns_k3s: owns_k3s(&paths, ledger.records_data)?,
+        k3s: classify_k3s(&paths, &ledger)?,
+        ownership: Ownership::read(&paths),
         exit: if args.give_up_cluster { Exit::None } else { exit },
         check: WipeCheck::new(ctx, &paths, /* password */ None, args.give_up_cluster),
         kept: if args.purge { None } else { Some(KeptFiles::find(ctx, &paths)?) },
@@ -172,16 +185,24 @@ fn data_dir(ctx: &Invocation) -> PathBuf {
     configured.filter(|path| path.starts_with('/')).unwrap_or("/var/lib/rancher/k3s").into()
 }
 
-/// Whether k3s may be deleted: Muster wrote its unit, or there is no unit and k3s is either unused or recorded in
-/// Muster's ledger (`ledger_records_data`).
-fn owns_k3s(paths: &Paths, ledger_records_data: bool) -> anyhow::Result<bool> {
+/// The unit decides whose k3s it is. Without one, Muster's own records do.
+fn classify_k3s(paths: &Paths, ledger: &LedgerFacts) -> anyhow::Result<K3s> {
     let is_unused = || {
         let is_empty = ["server/db", "agent/containerd"]
             .iter()
             .all(|name| fs::known_there(&paths.data_dir.join(name)).is_absent());
         is_empty && muster_host::k3s_process(&Tree::new(&paths.root)).is_absent()
     };
-    Ok(installed::has_musters_unit(&paths.root)?.unwrap_or_else(|| ledger_records_data || is_unused()))
+    Ok(match installed::has_musters_unit(&paths.root)? {
+        Some(true) => K3s::Musters,
+        Some(false) => K3s::Foreign,
+        None if ledger.records_data => K3s::Musters,
+        None if !is_unused() => K3s::Foreign,
+        None if verified::has_installed_k3s(&paths.state_dir) || musters_keys(paths).is_some() => {
+            K3s::Musters
+        }
+        None => K3s::NeverSetUp,
+    })
 }
 
 /// Leaves the cluster. If that fails, returns false and withdraws the request to leave, unless it was there before.
@@ -199,7 +220,7 @@ fn leave(ctx: &Invocation, state_dir: &Path, ignores_budgets: bool) -> anyhow::R
 impl Uninstall {
     /// Checks that k3s may be wiped here, and returns the permission. `None` if k3s is not Muster's, and stays.
     async fn guard(&self, wipe: Wipe) -> anyhow::Result<Option<Admitted<to::WipeMachine>>> {
-        if self.owns_k3s { self.check.run(wipe).await.map(Some) } else { Ok(None) }
+        if self.k3s == K3s::Foreign { Ok(None) } else { self.check.run(wipe).await.map(Some) }
     }
 
     fn describe(&self) {
@@ -214,17 +235,19 @@ impl Uninstall {
             ),
             Exit::None => {}
         }
-        if self.owns_k3s {
-            steps.push("Muster, k3s and all pods stop here.".to_owned());
-            steps.push(format!(
-                "k3s is deleted, with /etc/rancher/k3s and its data in {}.",
-                data_dir.display()
-            ));
-            steps.push("Muster's changes to this host are undone.".to_owned());
-        } else {
-            steps.push(
+        let undo = "Muster's changes to this host are undone, unless other software may need them.";
+        match self.k3s {
+            K3s::Musters => {
+                steps.push("Muster, k3s and all pods of k3s stop here.".to_owned());
+                steps.push(host::describe_deletion(data_dir, &self.ownership));
+                steps.push(undo.to_owned());
+            }
+            K3s::Foreign => steps.push(
                 "Muster stops. k3s and the host's settings stay: Muster did not install this k3s.".to_owned(),
-            );
+            ),
+            K3s::NeverSetUp => {
+                steps.extend(["Muster stops. It has not set up k3s here.", undo].map(str::to_owned))
+            }
         }
         steps.push(format!("Muster is deleted, with /etc/muster and its state in {}.", state_dir.display()));
         for (number, step) in steps.iter().enumerate() {
@@ -234,10 +257,10 @@ impl Uninstall {
             Some(kept) => kept.describe(),
             None => paragraph!("The backups, the token and all data that was moved aside are deleted, too."),
         }
-        if self.args.give_up_cluster && self.owns_k3s {
+        if self.args.give_up_cluster && self.k3s == K3s::Musters {
             paragraph!("Danger: if this is the last server, only a backup can bring the cluster back.");
         }
-        if self.owns_k3s {
+        if self.k3s != K3s::Foreign {
             let fate = if self.args.delete_volumes {
                 "are deleted, too"
             } else {
@@ -250,7 +273,7 @@ impl Uninstall {
     /// Stops and disables the services, and repeats the guard. If the guard now refuses, Muster is started again.
     async fn stop(&self, init: &dyn Init) -> anyhow::Result<Option<Admitted<to::WipeMachine>>> {
         let mut services = reset::stop_installed(init, &["muster"]).await?;
-        if self.owns_k3s {
+        if self.k3s == K3s::Musters {
             services.extend(reset::stop_installed(init, &K3S_SERVICES).await?);
         }
         let admitted = self.guard(Wipe::Uninstall).await;
@@ -280,27 +303,18 @@ impl Uninstall {
             None => Vec::new(),
         };
         if wipe_permission.is_some() {
-            for leftover in leftovers::remove_all(&paths.data_dir).await {
-                eprintln!("This is left until the next reboot: {leftover}");
+            if self.k3s == K3s::Musters {
+                host::remove_pods(paths, &self.ownership).await?;
+                delete(&installed::list_k3s_paths(paths, self.args.delete_volumes)?, &kept)?;
+                println!("[x] Delete k3s");
+            } else {
+                delete(&installed::list_data_paths(paths, self.args.delete_volumes)?, &kept)?;
             }
-            println!("[x] End the pods");
-            delete(&installed::list_k3s_paths(paths, self.args.delete_volumes)?, &kept)?;
             for directory in [&*paths.data_dir, Path::new("/var/lib/rancher"), Path::new("/etc/rancher")] {
                 // The directory stays if it holds anything else.
                 let _ = fs::remove_directory(directory);
             }
-            println!("[x] Delete k3s");
-            let reports = muster_host::revert(&mut LocalMachine::at(&paths.root, &paths.state_dir)).await?;
-            let (modules, unfinished): (Vec<StepReport>, Vec<StepReport>) =
-                reports.into_iter().filter(|report| !report.succeeded()).partition(is_kernel_module_step);
-            if !modules.is_empty() {
-                println!("Kernel modules that are in use stay loaded until the next boot.");
-            }
-            if !unfinished.is_empty() {
-                let steps = muster_host::render_reports(&unfinished);
-                eprintln!("These changes to the host were not undone:\n{steps}");
-            }
-            println!("[x] Undo the changes to this host");
+            host::revert(paths).await?;
         }
         delete(&installed::list_muster_paths(paths), &kept)?;
         kept::report(&kept);
@@ -310,10 +324,6 @@ impl Uninstall {
         }
         Ok(init.reload().await?)
     }
-}
-
-fn is_kernel_module_step(report: &StepReport) -> bool {
-    profile::row(&report.row).is_some_and(|row| matches!(row.kind, RowKind::Module(..)))
 }
 
 pub(super) fn delete(files: &[PathBuf], kept: &[PathBuf]) -> anyhow::Result<()> {

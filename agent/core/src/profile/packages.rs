@@ -88,14 +88,12 @@ impl Manager {
         }
     }
 
-    /// The command line that removes a package and nothing that came with it.
+    /// The command line that removes a package and nothing else. It fails if another package depends on this one,
+    /// where apt, dnf and zypper would remove that one, too.
     pub fn remove_command(self, name: &str) -> Vec<String> {
         let text = match self {
-            Manager::Apt => {
-                "env DEBIAN_FRONTEND=noninteractive apt-get -q -y -o DPkg::Lock::Timeout=120 remove"
-            }
-            Manager::Dnf => "dnf -q -y --noautoremove remove",
-            Manager::Zypper => "zypper --quiet --non-interactive remove",
+            Manager::Apt => "env DEBIAN_FRONTEND=noninteractive dpkg --remove",
+            Manager::Dnf | Manager::Zypper => "rpm --erase",
             Manager::Apk => "apk del --quiet",
         };
         text.split(' ').chain([name]).map(ToOwned::to_owned).collect()
@@ -112,17 +110,17 @@ mod tests {
             (
                 Manager::Apt,
                 "env DEBIAN_FRONTEND=noninteractive apt-get -q -y -o DPkg::Lock::Timeout=120 --no-install-recommends install nfs-common",
-                "env DEBIAN_FRONTEND=noninteractive apt-get -q -y -o DPkg::Lock::Timeout=120 remove nfs-common",
+                "env DEBIAN_FRONTEND=noninteractive dpkg --remove nfs-common",
             ),
             (
                 Manager::Dnf,
                 "dnf -q -y --setopt=install_weak_deps=False install nfs-utils",
-                "dnf -q -y --noautoremove remove nfs-utils",
+                "rpm --erase nfs-utils",
             ),
             (
                 Manager::Zypper,
                 "zypper --quiet --non-interactive install --no-recommends nfs-client",
-                "zypper --quiet --non-interactive remove nfs-client",
+                "rpm --erase nfs-client",
             ),
             (Manager::Apk, "apk add --quiet nfs-utils", "apk del --quiet nfs-utils"),
         ] {

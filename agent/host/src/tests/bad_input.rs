@@ -14,7 +14,7 @@ fn make_unreadable(root: &Path, path: &str) {
 fn failed(reports: &[StepReport]) -> Vec<(&str, String)> {
     let cause = |report: &StepReport| match &report.outcome {
         StepOutcome::Failed(cause) | StepOutcome::ChangedByOthers(cause) => cause.clone(),
-        StepOutcome::Done | StepOutcome::AlreadySo => String::new(),
+        StepOutcome::Done | StepOutcome::AlreadySo | StepOutcome::Kept(_) => String::new(),
     };
     reports
         .iter()

@@ -10,7 +10,7 @@ pub mod fetch;
 pub mod peers;
 pub mod share;
 pub(super) mod transfer;
-mod verified;
+pub mod verified;
 
 use std::fmt;
 use std::path::PathBuf;

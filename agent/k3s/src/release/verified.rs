@@ -25,6 +25,11 @@ pub(super) fn read_files(directory: &Path) -> Vec<ReleaseFile> {
     text.unwrap_or_default().lines().filter_map(parse).collect()
 }
 
+/// Whether Muster has installed a release of k3s on this machine.
+pub fn has_installed_k3s(state_dir: &Path) -> bool {
+    !read_files(state_dir).is_empty()
+}
+
 /// Records a file's checksum. It replaces an earlier one for the same release and name.
 pub(super) fn remember_file(directory: &Path, release: &str, name: &str, sum: &Sha256) {
     let file = ReleaseFile { release: release.to_owned(), name: name.to_owned(), sha256: sum.to_string() };

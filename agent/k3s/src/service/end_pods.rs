@@ -152,7 +152,9 @@ impl EndPods {
             let released = pod_network::release_all(Path::new("/"), &self.k3s_data_dir).await;
             // Unmount even if that failed, but only containerd's mounts. The kubelet's volumes stay for the new
             // containers.
-            pod_mounts::unmount(&["/run/k3s/containerd/"])?;
+            pod_mounts::unmount(|point| {
+                point.parent().is_some_and(|parent| parent.starts_with("/run/k3s/containerd"))
+            })?;
             released?;
         }
         Ok(())

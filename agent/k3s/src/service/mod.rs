@@ -8,6 +8,7 @@ pub mod last_run;
 pub mod leftovers;
 pub mod logtext;
 pub mod network_probe;
+pub mod other_kubernetes;
 pub mod permit;
 mod pod_mounts;
 pub mod pod_network;

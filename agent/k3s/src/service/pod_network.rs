@@ -16,7 +16,7 @@ use muster_sys::edge::fs;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-const CNI_RESULT_CACHE: &str = "var/lib/cni/results";
+pub(super) const CNI_RESULT_CACHE: &str = "var/lib/cni/results";
 /// The addresses that k3s's own network has given out, one file for each.
 pub(super) const RESERVATIONS: &str = "var/lib/cni/networks/cbr0";
 const HOST_PROGRAMS: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -30,6 +30,7 @@ pub(super) struct Attachment {
     /// A [`Network`], in Base64.
     config: String,
     if_name: String,
+    pub(super) network_name: String,
     netns: String,
     cni_args: Vec<[String; 2]>,
     capability_args: BTreeMap<String, Value>,
@@ -50,8 +51,15 @@ impl Attachment {
     }
 
     /// Whether the interface belongs to a pod. Other container engines keep their files in the same directory.
-    fn is_of_pod(&self) -> bool {
+    pub(super) fn is_of_pod(&self) -> bool {
         self.find_argument("K8S_POD_NAME").is_some()
+    }
+
+    /// The file on which containerd has mounted the network namespace.
+    pub(super) fn namespace_file(&self, root: &Path) -> Option<PathBuf> {
+        // The path may begin with `/var/run`, which is a link to `/run`.
+        let (_, name) = self.netns.split_once("/run/netns/cni-")?;
+        Some(root.join(format!("run/netns/cni-{name}")))
     }
 
     /// The input of each plug-in, in the order of a deletion.
@@ -197,14 +205,10 @@ pub async fn release_all(root: &Path, data_dir: &Path) -> anyhow::Result<()> {
         let Some(attachment) = attachment.filter(Attachment::is_of_pod) else { continue };
 
         outcome = outcome.and(plugins.delete_attachment(&attachment).await);
-        // The path may begin with `/var/run`, which is a link to `/run`.
-        if let Some((_, name)) = attachment.netns.split_once("/run/netns/cni-") {
-            namespaces.push(format!("/run/netns/cni-{name}"));
-        }
+        namespaces.extend(attachment.namespace_file(root));
         fs::remove(&file)?;
     }
-    let namespaces: Vec<&str> = namespaces.iter().map(String::as_str).collect();
-    super::pod_mounts::unmount(&namespaces)?;
+    super::pod_mounts::unmount(|point| namespaces.iter().any(|namespace| namespace == point))?;
 
     // A power cut may have emptied the files from which the plug-ins know these addresses.
     let reservations = root.join(RESERVATIONS);

@@ -10,10 +10,12 @@ use serde_json::Value;
 pub(super) const BUNDLES: &str = "run/k3s/containerd/io.containerd.runtime.v2.task/k8s.io";
 pub(super) const CONTAINERD_SOCKET: &str = "/run/k3s/containerd/containerd.sock";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Pods {
     /// Only the pods that k3s's own containerd started, because the machine may run another Kubernetes.
     OfContainerd,
+    /// Only the containers and sandboxes with these IDs, because RKE2's containerd has the same paths as k3s's.
+    WithIds(BTreeSet<String>),
     /// Every pod of this machine's kubelet.
     All,
 }
@@ -51,6 +53,8 @@ struct Process {
     started: u64,
     container: Option<Container>,
     is_shim: bool,
+    /// The ID of the sandbox that a shim runs.
+    sandbox: Option<String>,
 }
 
 /// Remembers each pod process until it is gone. An exiting process leaves its cgroup before it closes its files, so a
@@ -96,6 +100,10 @@ impl Tracker {
     }
 
     fn belongs_to_pod(&self, process: &Process, processes: &BTreeMap<i32, Process>) -> bool {
+        if let Pods::WithIds(ids) = &self.pods {
+            let id = process.container.as_ref().map(|container| &container.id).or(process.sandbox.as_ref());
+            return id.is_some_and(|id| ids.contains(id));
+        }
         if let Some(container) = &process.container {
             let has_bundle = !fs::known_there(&self.bundle_of(container)).is_absent();
             let is_of_hosts_kubelet = !container.is_nested;
@@ -171,12 +179,15 @@ fn read_process(directory: &Path) -> Result<Option<Process>, FsError> {
     }
 
     let cgroups = read_entry(directory, "cgroup")?;
+    let is_shim = name.starts_with("containerd-shim") && is_shim_of_k3s(directory)?;
+    let arguments = if is_shim { read_entry(directory, "cmdline")? } else { String::new() };
     Ok(Some(Process {
         name: muster_core::types::brief(name),
         parent: field(4).parse().map_err(|_| malformed())?,
         started: field(22).parse().map_err(|_| malformed())?,
         container: cgroups.lines().find_map(parse_container),
-        is_shim: name.starts_with("containerd-shim") && is_shim_of_k3s(directory)?,
+        is_shim,
+        sandbox: arguments.split('\0').skip_while(|word| *word != "-id").nth(1).map(str::to_owned),
     }))
 }
 
@@ -276,7 +287,10 @@ mod tests {
         let container = |id: &str| format!("/kubepods/pod{UID}/{id}");
         for shim in [10, 30] {
             machine.start(shim, 1, "containerd-shim", "/system.slice");
-            machine.put(&format!("proc/{shim}/cmdline"), &format!("shim\0-address\0{CONTAINERD_SOCKET}\0"));
+            machine.put(
+                &format!("proc/{shim}/cmdline"),
+                &format!("shim\0-id\0a\0-address\0{CONTAINERD_SOCKET}\0"),
+            );
         }
         machine.start(11, 10, "pause", &container("a"));
         machine.start(12, 10, "web) S 1", &container("b"));
@@ -294,6 +308,8 @@ mod tests {
         ];
         assert_eq!(machine.list_parts(Pods::All), all);
         assert_eq!(machine.list_parts(Pods::OfContainerd), all[..3]);
+        assert_eq!(machine.list_parts(Pods::WithIds(["a".to_owned()].into())), all[..2]);
+        assert_eq!(machine.list_parts(Pods::WithIds(BTreeSet::new())), []);
 
         machine.put(&format!("{BUNDLES}/c/config.json"), "{}");
         assert_eq!(machine.list_parts(Pods::OfContainerd), all);

@@ -10,6 +10,7 @@ pub(super) mod memory;
 mod metadata;
 mod odd_paths;
 mod provider_id;
+mod uninstall;
 
 use super::Scenario;
 
@@ -24,4 +25,5 @@ pub(super) const FILES: &[&[Scenario]] = &[
     bad_host::SCENARIOS,
     bad_input::SCENARIOS,
     odd_paths::SCENARIOS,
+    uninstall::SCENARIOS,
 ];
