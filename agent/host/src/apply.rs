@@ -124,6 +124,8 @@ async fn apply_under_lock<M: Machine>(
         let outcome = match &step.act {
             HostAct::ReloadUnits => reload(machine, &mut journal, Reload::Units).await?,
             HostAct::BlockMetadata(is_on) => outcome_of(machine.block_metadata(*is_on)),
+            HostAct::CloseMetadataToUsers => outcome_of(machine.close_metadata_to_users()),
+            HostAct::OpenMetadataToUsers => outcome_of(machine.open_metadata_to_users()),
             HostAct::UfwDelete { rule } => {
                 let allow = false;
                 outcome_of(machine.ufw(allow, rule).await)

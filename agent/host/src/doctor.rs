@@ -4,7 +4,7 @@
 use std::fmt::Write;
 
 use muster_core::gossip::WantedRole;
-use muster_core::profile::{Blocks, Level, METADATA_ROW, RowKind, row};
+use muster_core::profile::{Blocks, Level, METADATA_ROW, METADATA_USERS_ROW, RowKind, row};
 use muster_core::types::{CollectMap, Why, columns};
 use muster_sys::wrap::wrap;
 use serde::Serialize;
@@ -267,7 +267,9 @@ fn push_passed_rows(text: &mut String, diagnosis: &Diagnosis, verbose: bool) {
     // because it explains why a pod gets no credentials from the cloud.
     let has_peers = diagnosis.examined.as_ref().is_some_and(|examined| !examined.peers.is_empty());
     let passed = diagnosis.rows.iter().filter(|row| row.verdict == HostVerdict::Ok);
-    let is_always_shown = |name: &str| name == METADATA_ROW || (has_peers && name.starts_with("peer."));
+    let is_always_shown = |name: &str| {
+        [METADATA_ROW, METADATA_USERS_ROW].contains(&name) || (has_peers && name.starts_with("peer."))
+    };
     let (shown, hidden): (Vec<&RowState>, Vec<&RowState>) =
         passed.partition(|row| verbose || is_always_shown(&row.row));
 

@@ -181,6 +181,8 @@ pub struct LiveFacts {
     pub addresses: Known<Vec<Address>>,
     /// Absent for a captured machine.
     pub metadata_block: Known<MetadataBlock>,
+    /// Absent for a captured machine.
+    pub metadata_users_block: Known<MetadataBlock>,
     /// The other nodes that flannel knows; absent for a captured machine.
     pub vxlan_peers: Known<Vec<IpAddr>>,
     /// Whether another program has configured the interface of a pod.

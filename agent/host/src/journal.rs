@@ -89,7 +89,11 @@ impl Change {
             }
             HostAct::Install { package, manager } => Change::Package { package: *package, manager: *manager },
             HostAct::UfwAllow { rule } => Change::Ufw { rule: rule.clone() },
-            HostAct::ReloadUnits | HostAct::UfwDelete { .. } | HostAct::BlockMetadata(_) => return None,
+            HostAct::ReloadUnits
+            | HostAct::UfwDelete { .. }
+            | HostAct::BlockMetadata(_)
+            | HostAct::CloseMetadataToUsers
+            | HostAct::OpenMetadataToUsers => return None,
         })
     }
 

@@ -19,6 +19,7 @@ use muster_sys::edge::task::try_blocking;
 use muster_sys::edge::{exec, fs};
 
 use crate::facts::sysctl::key_path;
+use crate::probe::metadata_users::list_trusted_uids;
 use crate::{FileState, HostError, JOURNAL_NAME, Reload, Scope, Tree};
 
 /// A host that can be changed. The same tests run on a real one (an image) and on one with scripted faults.
@@ -49,6 +50,9 @@ pub trait Machine: Send {
     fn set_sysctl(&mut self, key: &str, value: &str) -> Result<(), HostError>;
     /// Adds the routing rules that block the metadata service, or deletes them.
     fn block_metadata(&mut self, is_on: bool) -> Result<(), HostError>;
+    /// Adds the routing rules that block it for the machine's own users, except for the trusted ones.
+    fn close_metadata_to_users(&mut self) -> Result<(), HostError>;
+    fn open_metadata_to_users(&mut self) -> Result<(), HostError>;
     /// Turns swap off. This takes as long as moving its pages back to memory.
     fn swap_off(&mut self, path: &str) -> impl Future<Output = Result<(), HostError>> + Send;
     /// Turns swap on; a negative priority leaves it to the kernel.
@@ -203,6 +207,15 @@ impl Machine for LocalMachine {
     fn block_metadata(&mut self, is_on: bool) -> Result<(), HostError> {
         let result = if is_on { metadata_block::set() } else { metadata_block::remove() };
         result.map_err(HostError::RoutingRules)
+    }
+
+    fn close_metadata_to_users(&mut self) -> Result<(), HostError> {
+        let trusted = list_trusted_uids(&self.tree).map_err(std::io::Error::other);
+        trusted.and_then(|uids| metadata_block::users::set(&uids)).map_err(HostError::RoutingRules)
+    }
+
+    fn open_metadata_to_users(&mut self) -> Result<(), HostError> {
+        metadata_block::users::remove().map_err(HostError::RoutingRules)
     }
 
     async fn swap_off(&mut self, path: &str) -> Result<(), HostError> {

@@ -43,7 +43,9 @@ use std::time::Duration;
 use muster_config::nearest_row;
 use muster_core::config::{Engine, Limits, Reboots, Settings};
 use muster_core::gossip::WantedRole;
-use muster_core::profile::{Blocks, IPV6_FORWARDING, Level, Package, ROWS, RequiredBy, Row, RowKind, row};
+use muster_core::profile::{
+    Blocks, IPV6_FORWARDING, Level, METADATA_ROW, Package, ROWS, RequiredBy, Row, RowKind, row,
+};
 use muster_core::types::{Known, Rule, Why};
 use muster_k3s::Paths;
 use muster_k3s::config::config_file::is_false;
@@ -137,6 +139,12 @@ pub struct HostRequirements {
 const OPTIONAL_MODULES: [&str; 2] = ["wireguard", "ip_vs"];
 
 impl HostRequirements {
+    /// Whether `host.skip` switches a row off.
+    pub fn skips(&self, row: &Row) -> bool {
+        self.skip.contains(row.name)
+            || (row.kind == RowKind::MetadataUsers && self.skip.contains(METADATA_ROW))
+    }
+
     /// Whether a row applies. `Metadata` is the row that blocks the cloud's metadata service.
     pub fn requires(&self, row: &Row) -> bool {
         match row.kind {
@@ -405,7 +413,7 @@ pub fn plan(facts: &HostFacts, wanted: &HostRequirements) -> HostPlan {
         row.applies.to(wanted.role) && wanted.requires(row) && (is_for_balancers_too || !wanted.is_balancer)
     };
     for row in ROWS.iter().filter(applies_here) {
-        let is_skipped = wanted.skip.contains(row.name);
+        let is_skipped = wanted.skips(row);
         let result = if is_skipped { Some(judge_skipped(row, facts)) } else { judge(row, facts, wanted) };
         if let Some(result) = result {
             add_row(&mut plan, row, result, wanted);
@@ -451,13 +459,18 @@ fn judge(row: &Row, facts: &HostFacts, wanted: &HostRequirements) -> Option<RowR
         RowKind::Package(package) => Some(machine::plan_package(package, facts)),
         RowKind::Firewall => firewall::judge(facts, wanted),
         RowKind::Metadata => metadata::judge(facts),
+        RowKind::MetadataUsers => metadata::judge_users(facts),
         RowKind::Check(check) => checks::judge(check, facts, wanted),
     }
 }
 
-/// A skipped row has no steps, except for `Metadata`: Muster then unblocks the cloud's metadata service.
+/// A skipped row has no steps, except that Muster unblocks the cloud's metadata service.
 fn judge_skipped(row: &Row, facts: &HostFacts) -> RowResult {
-    let steps = if row.kind == RowKind::Metadata { metadata::plan_removal(facts) } else { Vec::new() };
+    let steps = match row.kind {
+        RowKind::Metadata => metadata::plan_removal(facts),
+        RowKind::MetadataUsers => metadata::plan_removal_for_users(facts),
+        _ => Vec::new(),
+    };
     RowResult { verdict: HostVerdict::Skipped, steps, ..RowResult::ok("switched off by host.skip") }
 }
 

@@ -2,6 +2,7 @@
 //! process. On a running machine it takes a few milliseconds.
 
 mod live;
+pub(crate) mod metadata_users;
 mod services;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -6,7 +6,7 @@ mod shared;
 
 use std::path::Path;
 
-use muster_core::profile::{Level, METADATA_ROW, row};
+use muster_core::profile::{Level, METADATA_ROW, METADATA_USERS_ROW, row};
 use muster_core::types::chain;
 use muster_sys::edge::net::metadata_block::MetadataBlock;
 
@@ -14,7 +14,7 @@ use self::shared::OtherSoftware;
 use crate::apply::{outcome_of, run_pending_reloads};
 use crate::change_state::{ChangeState, change_state};
 use crate::journal_file::JournalFile;
-use crate::probe::read_metadata_block;
+use crate::probe::{metadata_users, read_metadata_block};
 use crate::{
     Change, Content, FileState, HostAct, HostError, JournalEntry, JournalRecord, Machine, StepOutcome,
     StepReport,
@@ -41,6 +41,15 @@ pub async fn revert<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, Host
             level: Level::Needed,
             what: HostAct::BlockMetadata(false).to_string(),
             outcome: outcome_of(machine.block_metadata(false)),
+        });
+    }
+    if metadata_users::read_block(machine.tree()).yes().is_some_and(|block| *block != MetadataBlock::Missing)
+    {
+        reports.push(StepReport {
+            row: METADATA_USERS_ROW.into(),
+            level: Level::Needed,
+            what: HostAct::OpenMetadataToUsers.to_string(),
+            outcome: outcome_of(machine.open_metadata_to_users()),
         });
     }
     Ok(reports)

@@ -366,6 +366,14 @@ impl Machine for PlayedMachine {
         self.plain(|_| Ok(()))
     }
 
+    fn close_metadata_to_users(&mut self) -> Result<(), HostError> {
+        self.plain(|_| Ok(()))
+    }
+
+    fn open_metadata_to_users(&mut self) -> Result<(), HostError> {
+        self.plain(|_| Ok(()))
+    }
+
     fn set_sysctl(&mut self, key: &str, value: &str) -> Result<(), HostError> {
         self.plain(|machine| {
             put(machine.root(), &format!("/proc/sys/{}", key_path(key)), &format!("{value}\n"));

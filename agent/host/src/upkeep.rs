@@ -12,7 +12,9 @@ use muster_sys::edge::net::netif::routes::RouteTable;
 
 use crate::facts::swap::parse_swaps;
 use crate::facts::sysctl::collapse_whitespace;
-use crate::probe::{default_route_interface, read_metadata_block, routes, switches, sysctl_value};
+use crate::probe::{
+    default_route_interface, metadata_users, read_metadata_block, routes, switches, sysctl_value,
+};
 use crate::{HostError, HostRequirements, Machine, StepOutcome, StepReport, Tree, apply, plan, probe_with};
 
 /// The pause between checks. Each reads some twenty small files of the kernel.
@@ -127,7 +129,7 @@ fn fault(row: &Row, record: &RepairRecord) -> Option<Why> {
 fn subject(row: &Row) -> &'static str {
     match row.kind {
         RowKind::Sysctl(key, _) => key,
-        RowKind::Metadata => "the block of the metadata service",
+        RowKind::Metadata | RowKind::MetadataUsers => "the block of the metadata service",
         _ => row.name,
     }
 }
@@ -162,13 +164,14 @@ pub async fn repair<M: Machine>(
 fn is_watched(row: &Row) -> bool {
     matches!(
         (row.kind, row.level),
-        (RowKind::Sysctl(..), Level::Needed) | (RowKind::Swap | RowKind::Metadata, _)
+        (RowKind::Sysctl(..), Level::Needed)
+            | (RowKind::Swap | RowKind::Metadata | RowKind::MetadataUsers, _)
     )
 }
 
 /// The watched rows that are not met. An unreadable value does not count as changed.
 pub fn list_drifted_rows(tree: &Tree, wanted: &HostRequirements) -> BTreeSet<&'static str> {
-    let is_required = |row: &&Row| is_watched(row) && wanted.requires(row) && !wanted.skip.contains(row.name);
+    let is_required = |row: &&Row| is_watched(row) && wanted.requires(row) && !wanted.skips(row);
     let has_drifted = |row: &&Row| match row.kind {
         RowKind::Sysctl(key, SysctlValue::Exactly(wanted_value)) => {
             sysctl_value(tree, key).yes().is_some_and(|value| collapse_whitespace(value) != wanted_value)
@@ -180,6 +183,9 @@ pub fn list_drifted_rows(tree: &Tree, wanted: &HostRequirements) -> BTreeSet<&'s
             .is_some_and(|text| parse_swaps(text).is_ok_and(|all| !all.is_empty())),
         RowKind::Metadata => {
             read_metadata_block(tree).yes().is_some_and(|block| *block != MetadataBlock::Complete)
+        }
+        RowKind::MetadataUsers => {
+            metadata_users::read_block(tree).yes().is_some_and(|block| *block != MetadataBlock::Complete)
         }
         _ => false,
     };

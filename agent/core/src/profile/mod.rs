@@ -25,6 +25,8 @@ pub const LOGIND_FILE: &str = "/etc/systemd/logind.conf.d/zz-muster.conf";
 
 /// The row that keeps pods away from a cloud's metadata service.
 pub const METADATA_ROW: &str = "metadata";
+/// The row that keeps the machine's own users away from it. Skipping [`METADATA_ROW`] skips this one, too.
+pub const METADATA_USERS_ROW: &str = "metadata.users";
 
 /// The sysctl for IPv4 forwarding on all interfaces. `net.ipv4.conf.all.forwarding` is an alias.
 pub const FORWARDING: &str = "net.ipv4.ip_forward";
@@ -240,6 +242,8 @@ pub enum RowKind {
     Firewall,
     /// The routing rules that keep pods away from a cloud's metadata service.
     Metadata,
+    /// The routing rules that keep the machine's own users away from it.
+    MetadataUsers,
     Check(Check),
 }
 
@@ -286,6 +290,9 @@ impl Row {
                     .into()
             }
             RowKind::Metadata => "the routing rules 80 to 82 in `ip rule`".into(),
+            RowKind::MetadataUsers => {
+                "the routing rules 76 to 79 in `ip rule`, and the routing table 7846".into()
+            }
             RowKind::Check(check) => check.describe_probe(),
         }
     }
@@ -300,6 +307,7 @@ impl Row {
                 "with `host.firewall = \"open\"`: `ufw allow`; firewalld policies of our own"
             }
             RowKind::Metadata => "the rules are added, also before each start of k3s",
+            RowKind::MetadataUsers => "the rules and routes are added",
             RowKind::Sysctl(..) => "written below `/proc/sys`",
             RowKind::PersistModules | RowKind::PersistSysctls | RowKind::NetworkManager | RowKind::Logind => {
                 "the file is written"
@@ -315,7 +323,7 @@ impl Row {
             RowKind::Module(..) => "modprobe -r, if Muster loaded it and nothing uses it",
             RowKind::Package(_) => "the package removed, if Muster installed it; what came with it stays",
             RowKind::Firewall => "`ufw delete allow`; the files from before, or none",
-            RowKind::Metadata => "the rules are deleted, also if the row is skipped",
+            RowKind::Metadata | RowKind::MetadataUsers => "the rules are deleted, also if the row is skipped",
             RowKind::Sysctl(..) => "the value from before",
             RowKind::PersistModules | RowKind::PersistSysctls | RowKind::NetworkManager | RowKind::Logind => {
                 "the file from before, or none"

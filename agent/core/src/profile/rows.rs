@@ -2,8 +2,8 @@
 //! a sysctl or a free port. Its `RequiredBy` says who asks for it, and its `Blocks` what must wait while it is unmet.
 
 use super::{
-    Applies, Blocks, Check, FORWARDING, IPV6_FORWARDING, Level, METADATA_ROW, ModuleEvidence, Package,
-    Protocol, RequiredBy, Row, RowKind, SysctlValue,
+    Applies, Blocks, Check, FORWARDING, IPV6_FORWARDING, Level, METADATA_ROW, METADATA_USERS_ROW,
+    ModuleEvidence, Package, Protocol, RequiredBy, Row, RowKind, SysctlValue,
 };
 
 use Blocks::{Everything, Nothing, Server};
@@ -53,6 +53,13 @@ pub const ROWS: &[Row] = &[
         Muster,
         Everything,
         "a pod that reaches a cloud's metadata service can get the cluster token from the user-data or with the machine's role",
+    ),
+    needed(
+        METADATA_USERS_ROW,
+        RowKind::MetadataUsers,
+        Muster,
+        Nothing,
+        "a local user who reaches a cloud's metadata service can get the cluster token from the user-data or with the machine's role",
     ),
     recommended(
         "swap",

@@ -1,4 +1,4 @@
-//! Plans the routing rules that keep pods away from a cloud's metadata service.
+//! Plans the routing rules that keep pods and local users away from a cloud's metadata service.
 //!
 //! Every machine gets them, because Muster cannot know what access a pod would gain from the machine's user-data
 //! and cloud identity.
@@ -25,6 +25,26 @@ pub(super) fn judge(facts: &HostFacts) -> Option<RowResult> {
 pub(super) fn plan_removal(facts: &HostFacts) -> Vec<HostAct> {
     match facts.live.as_ref().and_then(|live| live.metadata_block.yes()) {
         Some(MetadataBlock::Complete | MetadataBlock::Partial) => vec![HostAct::BlockMetadata(false)],
+        Some(MetadataBlock::Missing) | None => Vec::new(),
+    }
+}
+
+pub(super) fn judge_users(facts: &HostFacts) -> Option<RowResult> {
+    Some(match &facts.live.as_ref()?.metadata_users_block {
+        Known::Absent => return None,
+        Known::Unknown(unread) => RowResult::unknown(unread),
+        Known::Yes(MetadataBlock::Complete) => {
+            RowResult::ok("blocked for local users, except administrators")
+        }
+        Known::Yes(MetadataBlock::Partial | MetadataBlock::Missing) => {
+            RowResult::with_steps("open to local users", vec![HostAct::CloseMetadataToUsers])
+        }
+    })
+}
+
+pub(super) fn plan_removal_for_users(facts: &HostFacts) -> Vec<HostAct> {
+    match facts.live.as_ref().and_then(|live| live.metadata_users_block.yes()) {
+        Some(MetadataBlock::Complete | MetadataBlock::Partial) => vec![HostAct::OpenMetadataToUsers],
         Some(MetadataBlock::Missing) | None => Vec::new(),
     }
 }

@@ -48,6 +48,9 @@ pub enum HostAct {
     },
     /// Adds (`true`) or deletes (`false`) the routing rules that keep pods from the cloud's metadata service.
     BlockMetadata(bool),
+    /// Adds the routing rules that keep the machine's own users from it.
+    CloseMetadataToUsers,
+    OpenMetadataToUsers,
     /// Sets a sysctl in the running kernel.
     SetSysctl {
         /// Its key, as sysctl takes it.
@@ -71,6 +74,8 @@ impl fmt::Display for HostAct {
             HostAct::UfwDelete { rule } => write!(f, "ufw delete allow {rule}"),
             HostAct::BlockMetadata(true) => f.write_str("block the metadata service for pods"),
             HostAct::BlockMetadata(false) => f.write_str("open the metadata service to pods"),
+            HostAct::CloseMetadataToUsers => f.write_str("block the metadata service for local users"),
+            HostAct::OpenMetadataToUsers => f.write_str("open the metadata service to local users"),
             HostAct::LoadModule { name } => write!(f, "load the module {name}"),
             HostAct::SetSysctl { key, before, after } => write!(f, "set {key} from {before} to {after}"),
         }

@@ -82,6 +82,7 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         routes: join_routes(routes4, routes6),
         addresses: addresses(tree),
         metadata_block: read_metadata_block(tree),
+        metadata_users_block: super::metadata_users::read_block(tree),
         vxlan_peers: vxlan_peers(tree),
         // `live` fills this in.
         listeners: Known::Absent,

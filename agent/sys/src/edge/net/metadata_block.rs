@@ -9,6 +9,8 @@
 //! 82: from all nop
 //! ```
 
+pub mod users;
+
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -19,8 +21,8 @@ use netlink_packet_route::{AddressFamily, IpProtocol};
 
 use super::netlink::{encode, send_request};
 
-/// The block must come before the rules of CNI plugins and VPNs, which begin at priority 100. It leaves the numbers
-/// below 80 free, because the kernel puts a rule that is added without a priority before the lowest existing one.
+/// The block must come before the rules of CNI plugins and VPNs, which begin at priority 100. It leaves the lowest
+/// numbers free, because the kernel puts a rule that is added without a priority before the lowest existing one.
 const SKIP_PRIORITY: u32 = 80;
 const BLOCK_PRIORITY: u32 = 81;
 const END_PRIORITY: u32 = 82;
@@ -66,9 +68,17 @@ pub fn read() -> io::Result<MetadataBlock> {
 /// Adds the rules that are missing.
 pub fn set() -> io::Result<()> {
     let installed = list_installed()?;
-    for rule in list_wanted(&installed).into_iter().filter(|rule| !is_among(rule, &installed)) {
+    add_rules(&list_wanted(&installed), &installed)
+}
+
+pub fn remove() -> io::Result<()> {
+    delete(libc::RTM_DELRULE, list_wanted(&list_installed()?).into_iter().rev().collect())
+}
+
+fn add_rules(wanted: &[Vec<u8>], installed: &[Vec<u8>]) -> io::Result<()> {
+    for rule in wanted.iter().filter(|rule| !is_among(rule, installed)) {
         // Muster's service and its check before a start of k3s may add the same rule at the same time.
-        match send_request(libc::RTM_NEWRULE, NLM_F_CREATE | NLM_F_EXCL, rule) {
+        match send_request(libc::RTM_NEWRULE, NLM_F_CREATE | NLM_F_EXCL, rule.clone()) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
@@ -76,9 +86,10 @@ pub fn set() -> io::Result<()> {
     Ok(())
 }
 
-pub fn remove() -> io::Result<()> {
-    for rule in list_wanted(&list_installed()?).into_iter().rev() {
-        match send_request(libc::RTM_DELRULE, 0, rule) {
+/// Deletes rules or routes, as `request` says.
+fn delete(request: u16, entries: Vec<Vec<u8>>) -> io::Result<()> {
+    for entry in entries {
+        match send_request(request, 0, entry) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
@@ -126,11 +137,11 @@ fn is_same(wanted: &[u8], installed: &[u8]) -> bool {
 /// The encoded rules of the block. The skip comes first, so the machine itself is never blocked while they are added.
 fn list_wanted(installed: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut rules = Vec::from(build_skip(AddressFamily::Inet));
-    rules.extend(SERVICES_V4.map(|address| build_block(address.into())));
+    rules.extend(SERVICES_V4.map(|address| build_block(address.into(), BLOCK_PRIORITY)));
     if has_family(installed, AddressFamily::Inet6) {
         rules.extend(build_skip(AddressFamily::Inet6));
-        rules.extend(SERVICES_V6.map(|address| build_block(address.into())));
-        let mut scaleway = build_block(SCALEWAY_V6.into());
+        rules.extend(SERVICES_V6.map(|address| build_block(address.into(), BLOCK_PRIORITY)));
+        let mut scaleway = build_block(SCALEWAY_V6.into(), BLOCK_PRIORITY);
         scaleway.attributes.push(RuleAttribute::SourcePortRange(PRIVILEGED_PORTS));
         rules.push(scaleway);
     }
@@ -144,10 +155,10 @@ fn build_skip(family: AddressFamily) -> [RuleMessage; 2] {
     [build_rule(family, END_PRIORITY, RuleAction::Nop), skip]
 }
 
-fn build_block(address: IpAddr) -> RuleMessage {
+fn build_block(address: IpAddr, priority: u32) -> RuleMessage {
     let (family, bits) =
         if address.is_ipv4() { (AddressFamily::Inet, 32) } else { (AddressFamily::Inet6, 128) };
-    let mut rule = build_rule(family, BLOCK_PRIORITY, RuleAction::Prohibit);
+    let mut rule = build_rule(family, priority, RuleAction::Prohibit);
     rule.header.dst_len = bits;
     rule.attributes.extend([
         RuleAttribute::Destination(address),

@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use tempfile::NamedTempFile;
 
 use crate::host::Host;
 use crate::lab::Lab;
@@ -11,11 +12,18 @@ use crate::pods;
 use crate::scenarios::{Context, Scenario};
 use crate::shelf::{Files, Shelf};
 
-pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "metadata-block",
-    "without nftables, a pod cannot read the metadata service; the block is restored, and k3s does not start without it",
-    block,
-)];
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "metadata-block",
+        "without nftables, a pod cannot read the metadata service; the block is restored, and k3s does not start without it",
+        block,
+    ),
+    Scenario::new(
+        "metadata-users",
+        "a local user cannot read the metadata service; root, the image's administrator and the login helper can, and DNS works",
+        block_users,
+    ),
+];
 
 const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
 const WIRE_SERVER: Ipv4Addr = Ipv4Addr::new(168, 63, 129, 16);
@@ -55,20 +63,24 @@ impl<'a> Pod<'a> {
     }
 }
 
+fn write_user_data() -> Result<NamedTempFile> {
+    let user_data = NamedTempFile::new().context("a file for the user-data")?;
+    std::fs::write(user_data.path(), USER_DATA).context("write the user-data")?;
+    Ok(user_data)
+}
+
+fn serve(lab: &Lab, user_data: &NamedTempFile, address: Ipv4Addr, port: u16) -> Result<Shelf> {
+    lab.net().on_switch("ip").args(["address", "replace", &format!("{address}/32"), "dev", "br0"]).ok()?;
+    let files = Files::from([("/user-data".to_owned(), user_data.path().to_owned())]);
+    Shelf::open_at(&lab.net(), SocketAddrV4::new(address, port), files)
+}
+
 fn block(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().up()?;
     let host = &lab.hosts[0];
     host.shell("mv /usr/sbin/nft /usr/sbin/nft.away")?;
-    let user_data = tempfile::NamedTempFile::new().context("a file for the user-data")?;
-    std::fs::write(user_data.path(), USER_DATA).context("write the user-data")?;
-    let serve = |address: Ipv4Addr, port: u16| {
-        lab.net()
-            .on_switch("ip")
-            .args(["address", "replace", &format!("{address}/32"), "dev", "br0"])
-            .ok()?;
-        let files = Files::from([("/user-data".to_owned(), user_data.path().to_owned())]);
-        Shelf::open_at(&lab.net(), SocketAddrV4::new(address, port), files)
-    };
+    let user_data = write_user_data()?;
+    let serve = |address, port| serve(&lab, &user_data, address, port);
     let (metadata, wire_server, dns) =
         (serve(METADATA, 80)?, serve(WIRE_SERVER, 32_526)?, serve(METADATA, 53)?);
     let pod = Pod::start(ctx, &lab, host)?;
@@ -107,4 +119,60 @@ fn block(ctx: &mut Context) -> Result<()> {
     host.shell("muster gate server </dev/null")?;
     ensure!(pod.can_read(&metadata)?, "the gate sets a block that is skipped");
     Ok(())
+}
+
+fn block_users(ctx: &mut Context) -> Result<()> {
+    const ADMINISTRATOR: u32 = 4000;
+    const LOGIN_HELPER: u32 = 4001;
+    const NOBODY: u32 = 65_534;
+    /// curl's exit code if it cannot connect.
+    const NO_CONNECTION: &str = "exit 7";
+
+    let lab = ctx.cluster().up()?;
+    let host = &lab.hosts[0];
+    let user_data = write_user_data()?;
+    let serve = |address, port| serve(&lab, &user_data, address, port);
+    let (metadata, wire_server, dns) =
+        (serve(METADATA, 80)?, serve(WIRE_SERVER, 32_526)?, serve(METADATA, 53)?);
+    let can_read = |uid: u32, options: &str, service: &Shelf| {
+        let as_user = format!("setpriv --reuid={uid} --regid={uid} --clear-groups");
+        let said = host
+            .shell(&format!("{as_user} curl -fs -m 5 {options} {}/user-data || echo exit $?", service.url))?;
+        ensure!([USER_DATA, NO_CONNECTION].contains(&said.trim()), "user {uid} got {said}");
+        Ok(said == USER_DATA)
+    };
+
+    ensure!(can_read(NOBODY, "", &dns)?, "a user cannot reach the cloud's name server");
+    for service in [&metadata, &wire_server] {
+        for options in ["", "--interface host0"] {
+            ensure!(!can_read(NOBODY, options, service)?, "a user reads {} with curl {options}", service.url);
+            ensure!(can_read(0, options, service)?, "root cannot read {} with curl {options}", service.url);
+        }
+    }
+    let route =
+        host.shell(&format!("ip route get fd00:ec2::254 uid {NOBODY} ipproto tcp dport 80 2>&1; true"))?;
+    ensure!(route.contains("Permission denied"), "IPv6 is not blocked: {route}");
+
+    host.shell(&format!(
+        "set -e; useradd -u {ADMINISTRATOR} admin4000; useradd -u {LOGIN_HELPER} ec2-instance-connect
+         mkdir -p /etc/sudoers.d; echo 'admin4000 ALL=(ALL) NOPASSWD:ALL' >/etc/sudoers.d/90-cloud-init-users"
+    ))?;
+    for uid in [ADMINISTRATOR, LOGIN_HELPER] {
+        ctx.until("a trusted user reads", 60, || Ok(can_read(uid, "", &metadata)?.then_some(())))?;
+    }
+    host.shell("rm /etc/sudoers.d/90-cloud-init-users; systemctl restart muster")?;
+    ctx.until("the former administrator is blocked", 60, || {
+        Ok((!can_read(ADMINISTRATOR, "", &metadata)?).then_some(()))
+    })?;
+
+    host.write("/etc/muster/conf.d/70-metadata.toml", "host.skip = [\"metadata.users\"]\n")?;
+    host.shell("systemctl restart muster")?;
+    ctx.until("the skipped block is removed", 30, || {
+        let left = host.shell(
+            "{ ip rule; ip -6 rule; ip route show table all; } | grep -E '^7[6-9]:|table 7846'; true",
+        )?;
+        Ok(left.is_empty().then_some(()))
+    })?;
+    ensure!(can_read(NOBODY, "", &metadata)?, "something else than the block keeps the user out");
+    host.shell("ip rule | grep ^81:").context("the block for pods is gone, too").map(drop)
 }
