@@ -14,8 +14,13 @@ pub(super) fn check(ctx: &mut Context, site: &Site) -> Result<()> {
         let shown = server.shell(&format!("{AS_NOBODY} {line}"))?;
         ensure!(shown.contains("muster_") || shown.contains(&server.name), "{line} shows {shown}");
     }
-    let user_data = server.shell(&format!("{AS_NOBODY} curl -fsS {}/user-data", site.metadata.url))?;
-    ensure!(user_data.trim() == read_token(server)?, "the metadata service does not answer a local user");
+    let ask_metadata = format!("curl -fsS {}/user-data", site.metadata.url);
+    // curl's exit code if it cannot connect.
+    server.exits_with(&[7], &format!("{AS_NOBODY} {ask_metadata}"))?;
+    ensure!(
+        server.shell(&ask_metadata)?.trim() == read_token(server)?,
+        "the metadata service does not answer root"
+    );
 
     for line in [
         "head -c1 /etc/muster/token",
