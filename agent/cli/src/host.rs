@@ -154,6 +154,7 @@ impl DoctorInput {
             wanted.missing_reserve =
                 memory_reserve::find_missing(&Paths::of(&settings), settings.host.reserves_memory);
         }
+        wanted.worker_exposure = crate::worker_rights::find_exposure(&settings);
         wanted.servers_and_founders = Some((settings.servers, settings.founders));
         wanted.lacks_fast_failover = settings.healing.fast_failover.is_none()
             && ctx.status().is_ok_and(|status| status.fast_failover == Some(false));

@@ -37,6 +37,7 @@ mod uninstall;
 mod up;
 mod upgrade;
 mod watched;
+mod worker_rights;
 
 use std::ffi::OsString;
 use std::process::ExitCode;

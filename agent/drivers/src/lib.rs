@@ -4,6 +4,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_types))]
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
 
+mod add_on_placement;
 mod add_ons;
 pub mod address;
 mod admin_binding;
@@ -51,6 +52,7 @@ pub fn list() -> DriverList {
         .with::<removals::RemovalDriver>()
         .with::<local_volumes::VolumeDriver>()
         .with::<add_ons::AddOnDriver>()
+        .with::<add_on_placement::PlacementDriver>()
         .with::<stranded_pods::StrandedPodDriver>()
         .with::<pod_tests::PodTestDriver>()
         .with::<pruning::PruningDriver>()

@@ -89,6 +89,8 @@ pub struct HostRequirements {
     pub floating_address_conflict: Option<(String, &'static str)>,
     /// Whether fast failover is off only because the cluster predates it.
     pub lacks_fast_failover: bool,
+    /// A message and advice if pods give a worker an administrator's rights. Set only by `muster doctor`.
+    pub worker_exposure: Option<(String, &'static str)>,
     /// Why this machine reserves no memory; for the doctor.
     pub missing_reserve: Option<MissingReserve>,
     /// How long the kubelet delays a shutdown.

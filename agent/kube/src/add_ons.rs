@@ -5,7 +5,9 @@
 //! manifest of CoreDNS leaves out, such as `replicas`. Helm would reset a patch of Traefik's Deployment, so Muster
 //! configures Traefik through Helm values instead.
 
+pub mod confinement;
 mod pings;
+pub mod placement;
 mod traefik;
 
 use muster_core::k3s::step::Release;
@@ -215,7 +217,10 @@ impl AddOnObjects {
         };
         let mut users_budgets =
             self.budgets.iter().filter(|other| other.metadata.name != budget_name(add_on));
-        let eligible_nodes = nodes.items.iter().filter(|node| template.spec.scheduling.allows(node));
+        // The admission policy confines the pods, so their template does not show it.
+        let confined_pod = pods.iter().find(|pod| confinement::is_confined(pod));
+        let scheduling = confined_pod.map_or(&template.spec.scheduling, |pod| &pod.spec.scheduling);
+        let eligible_nodes = nodes.items.iter().filter(|node| scheduling.allows(node));
 
         Ok(AddOnSeen {
             add_on,

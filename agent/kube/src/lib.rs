@@ -48,8 +48,8 @@ pub const ENCRYPTION_HASH: &str = "k3s.io/encryption-config-hash";
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// Nodes per request, to keep memory small.
 const PAGE_SIZE: usize = 50;
-/// Most pages that are read: 5,000 nodes, the size Kubernetes itself is tested to.
-const MAX_PAGES: usize = 100;
+/// Most pages that are read: 150,000 pods, the size Kubernetes itself is tested to.
+const MAX_PAGES: usize = 3_000;
 const MAX_MESSAGE_CHARS: usize = 300;
 
 /// Annotation with the etcd member name of a server.
@@ -287,17 +287,29 @@ impl KubeReader<'_> {
     /// # Errors
     /// When a page is missing. No partial list is returned.
     pub async fn nodes_as_written(&self, selector: &str) -> Result<Vec<NodeInfo>, KubeError> {
-        let what = "the list of nodes";
         let mut first_page_path = format!("/api/v1/nodes?limit={PAGE_SIZE}");
         if !selector.is_empty() {
             first_page_path = format!("{first_page_path}&labelSelector={}", url_encoded(selector));
         }
-        let mut nodes = Vec::new();
-        let mut path = first_page_path.clone();
+        self.read_pages(&first_page_path, "the list of nodes").await
+    }
+
+    /// All objects of a collection that may be large.
+    async fn read_all<T: DeserializeOwned>(&self, collection: &str) -> Result<Vec<T>, KubeError> {
+        self.read_pages(&format!("{collection}?limit={PAGE_SIZE}"), collection).await
+    }
+
+    async fn read_pages<T: DeserializeOwned>(
+        &self,
+        first_page_path: &str,
+        what: &str,
+    ) -> Result<Vec<T>, KubeError> {
+        let mut items = Vec::new();
+        let mut path = first_page_path.to_owned();
         for _ in 0..MAX_PAGES {
-            let (page, continue_token) = self.read_with(&path, PAGE_BYTES, what, read_page).await?;
-            nodes.extend(page);
-            let Some(continue_token) = continue_token else { return Ok(nodes) };
+            let (page, continue_token) = self.read_with(&path, PAGE_BYTES, what, read_page::<T>).await?;
+            items.extend(page);
+            let Some(continue_token) = continue_token else { return Ok(items) };
             path = format!("{first_page_path}&continue={continue_token}");
         }
         let message = format!("more than {MAX_PAGES} pages");

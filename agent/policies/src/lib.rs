@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), forbid(clippy::disallowed_methods, clippy::disallowed_types))]
 
+pub mod add_on_placement;
 pub mod add_ons;
 pub mod address;
 pub mod admin_binding;
@@ -58,6 +59,7 @@ pub fn list() -> Features {
         .with::<removals::RemovedMachines>()
         .with::<local_volumes::LocalVolumes>()
         .with::<add_ons::AddOns>()
+        .with::<add_on_placement::AddOnPlacement>()
         .with::<stranded_pods::StrandedPods>()
         .with::<pod_tests::PodTests>()
         .with::<pruning::Pruning>()

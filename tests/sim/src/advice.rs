@@ -101,6 +101,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::VolumeLocal, Outside("there are no local volumes in the simulator")),
     (Rule::VolumeStranded, Outside("there are no local volumes in the simulator")),
     (Rule::AddOnUnchanged, Outside("there are no add-ons in the simulator")),
+    (Rule::AddOnMisplaced, Outside("there are no add-ons in the simulator")),
     (Rule::OrdersUnprotected, Outside("there is no admission in the simulator")),
     (Rule::Rebooting, Restores),
     (Rule::SecretsKeyChanging, Looks),

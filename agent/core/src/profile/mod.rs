@@ -208,6 +208,8 @@ pub enum Check {
     OddServers,
     /// `healing.fast-failover` is in effect.
     FastFailover,
+    /// No pod that can run on a worker has an administrator's rights.
+    WorkerRights,
     /// Disk latency within its limit.
     DiskLatency,
     /// Not much data that was moved aside.
@@ -392,6 +394,7 @@ impl Check {
             Check::HardwareAddress => "`/sys/class/net/*/address` of the node's interface".into(),
             Check::Configuration => "doctor: every source of the configuration".into(),
             Check::FastFailover => "doctor: the status of the running Muster".into(),
+            Check::WorkerRights => "doctor, on a server: the cluster's pods, roles and bindings".into(),
             Check::OddServers => {
                 "doctor: the voters that a running Muster knows; else `servers`, `founders`".into()
             }

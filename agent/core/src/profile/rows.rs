@@ -370,6 +370,12 @@ pub const ROWS: &[Row] = &[
         Muster,
         "without it, requests go to a dead machine for about a minute",
     ),
+    recommended(
+        "workers.rights",
+        check(WorkerRights),
+        Muster,
+        "a worker has the rights of every pod that can run on it",
+    ),
     needed("port.6443", check(Port(Tcp, 6443)), K3s, Server, "supervisor and API server").servers_only(),
     needed(
         "port.6444",

@@ -17,6 +17,8 @@ pub const ORDER: &str = "muster.internal/order";
 pub const CORDONED: &str = "muster.internal/cordoned";
 /// Node label of a machine that an operator or its cloud has declared permanently gone.
 pub const DESTROYED: &str = "muster.internal/destroyed";
+/// Node label of an agent that has the cluster token, and so is no worker.
+pub const CLUSTER_TOKEN: &str = "muster.internal/cluster-token";
 /// Node annotation with the PVCs that would be lost with its machine. A label of this name marks such a Node.
 pub const LOCAL_CLAIMS: &str = "muster.internal/local-claims";
 /// Annotation on a PVC or its storage class, which says that the data of a local volume may be lost.

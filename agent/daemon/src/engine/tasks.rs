@@ -22,6 +22,7 @@
 //! |---|---|---|---|---|
 //! | local volumes | `local_volumes.rs` | on a server that serves | 60 s; 4 s during a termination | 150 s |
 //! | add-ons | `add_ons.rs` | on the healer | 60 s; 3 s after a change, and in a drain | |
+//! | where add-ons run | `add_on_placement.rs` | on the healer | 15 s to 60 s | |
 //! | web ports | `address/traffic.rs` | on a server | 5 s; 1 s while they are closed | |
 //! | etcd's space | `etcd_space.rs` | on a server whose k3s runs or starts | 10 s; 2 s under the alarm | |
 //! | swap and sysctls | `host_upkeep.rs` | on a prepared host with data | 20 s | |

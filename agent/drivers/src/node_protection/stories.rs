@@ -5,7 +5,7 @@ use muster_core::decide::Observed;
 use muster_core::founding::testing::id;
 use muster_core::gossip::Claim;
 use muster_core::ledger::Record;
-use muster_core::types::labels::{DESTROYED, ORDER, OUT_OF_SERVICE};
+use muster_core::types::labels::{CLUSTER_TOKEN, DESTROYED, ORDER, OUT_OF_SERVICE};
 use muster_kube::orders::{LEAVE, REBOOT};
 use muster_kube::protection::policy::{NAME, Stage, build_binding, build_policy};
 use muster_kube::protection::{BINDINGS, POLICIES};
@@ -65,7 +65,7 @@ impl Story for World {
 
     fn prepare(&mut self, outside: &mut Outside, _: &mut Record) {
         let api = &mut outside.api;
-        let labels = json!({ ORDER: "reboot", DESTROYED: "true", "tier": "gold" });
+        let labels = json!({ ORDER: "reboot", DESTROYED: "true", CLUSTER_TOKEN: "true", "tier": "gold" });
         let annotations =
             json!({ LEAVE: "a b 1", REBOOT: "boot", ETCD_REMOVAL: "true", ETCD_NAME: "node1-0123abcd" });
         api.put(FORGED, json!({ "metadata": { "labels": labels, "annotations": annotations } }));

@@ -34,6 +34,7 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostRequirements) 
         Check::MachineId => unless_duplicate(machine::judge_machine_id(facts), Rule::MachineIdShared, wanted),
         Check::Configuration => measured::judge_configuration(wanted),
         Check::FastFailover => fast_failover(wanted),
+        Check::WorkerRights => wanted.worker_exposure.as_ref().map(to_finding),
         Check::OddServers => measured::judge_server_count(wanted),
         Check::AutomaticReboot => machine::judge_automatic_reboot(facts, wanted),
         Check::SudoPath => machine::judge_sudo_path(facts),

@@ -44,6 +44,7 @@ pub struct Template {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct TemplateMetadata {
+    pub annotations: Labels,
     pub labels: Labels,
 }
 

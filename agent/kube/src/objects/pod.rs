@@ -43,6 +43,8 @@ impl Pod {
 #[serde(default, rename_all = "camelCase")]
 pub struct PodSpec {
     pub node_name: Option<String>,
+    pub service_account_name: Option<String>,
+    pub containers: Vec<PodContainer>,
     pub host_network: bool,
     pub restart_policy: Option<String>,
     pub priority_class_name: Option<String>,
@@ -50,6 +52,18 @@ pub struct PodSpec {
     pub volumes: Vec<PodVolume>,
     #[serde(flatten)]
     pub scheduling: Scheduling,
+}
+
+#[derive(Deserialize)]
+pub struct PodContainer {
+    #[serde(default)]
+    pub ports: Vec<ContainerPort>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ContainerPort {
+    pub host_port: Option<u16>,
 }
 
 #[derive(Deserialize)]

@@ -1,5 +1,6 @@
 //! The fields of a pod's spec that restrict it to some Nodes.
 
+use muster_core::types::labels::is_reserved;
 use serde::Deserialize;
 
 use super::Labels;
@@ -80,6 +81,32 @@ impl Scheduling {
 
         has_labels(labels, &self.node_selector)
             && required.is_none_or(|selector| selector.node_selector_terms.iter().any(is_met))
+    }
+
+    /// As `selects`, if the Node's kubelet gave it whichever labels it may set itself.
+    pub fn could_select(&self, node: &Node) -> bool {
+        let labels = &node.metadata.labels;
+        let is_kubelets = |key: &str| !is_reserved(key) && !key.starts_with("muster.internal/");
+        let could_meet = |term: &NodeTerm| {
+            term.match_expressions.iter().all(|rule| is_kubelets(&rule.key) || rule.is_met_by(labels))
+        };
+        let required = self.affinity.node_affinity.required.as_ref();
+
+        self.node_selector.iter().all(|(key, value)| is_kubelets(key) || labels.get(key) == Some(value))
+            && required.is_none_or(|selector| selector.node_selector_terms.iter().any(could_meet))
+    }
+
+    /// Whether it requires more of a Node than its operating system.
+    pub fn chooses_nodes(&self) -> bool {
+        self.affinity.node_affinity.required.is_some()
+            || self.node_selector.keys().any(|key| key != "kubernetes.io/os")
+    }
+
+    /// Whether a term of its required node affinity refers to this label.
+    pub fn requires_label(&self, key: &str) -> bool {
+        let terms =
+            self.affinity.node_affinity.required.iter().flat_map(|selector| &selector.node_selector_terms);
+        terms.flat_map(|term| &term.match_expressions).any(|requirement| requirement.key == key)
     }
 }
 

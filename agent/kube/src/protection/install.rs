@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use anyhow::bail;
+use muster_core::types::labels::CLUSTER_TOKEN;
 use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
 
@@ -103,18 +104,19 @@ impl KubeApi<'_> {
     }
 
     /// Creates an object, or replaces the version that was read. False if another server was faster.
-    async fn store(
+    pub(crate) async fn store(
         &self,
         collection: &str,
         mut object: Value,
         previous: Option<&Value>,
     ) -> Result<bool, KubeError> {
-        let what = format!("the admission policy {NAME}");
+        let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
+        let what = format!("the admission policy {name}");
         let written = match previous {
             None => self.put(WriteMode::Create, collection, &object, &what).await,
             Some(stored) => {
                 object["metadata"]["resourceVersion"] = stored["metadata"]["resourceVersion"].clone();
-                self.put(WriteMode::Replace, &format!("{collection}/{NAME}"), &object, &what).await
+                self.put(WriteMode::Replace, &format!("{collection}/{name}"), &object, &what).await
             }
         };
         match written {
@@ -153,6 +155,10 @@ impl KubeApi<'_> {
 
     async fn remove_unprotected_orders(&self, node: &NodeInfo) -> Result<(), KubeError> {
         let mut orders = Orders::of(node);
+        // The healer gives the label back to the agents that do have the cluster token.
+        if node.labels.contains_key(CLUSTER_TOKEN) {
+            orders.labels.push(CLUSTER_TOKEN);
+        }
         if node.annotations.contains_key(ETCD_REMOVAL) {
             orders.annotations.push(ETCD_REMOVAL);
         }

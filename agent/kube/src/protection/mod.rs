@@ -7,6 +7,7 @@
 
 mod install;
 pub mod policy;
+mod worker_rights;
 
 use std::time::Duration;
 

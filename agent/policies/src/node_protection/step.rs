@@ -6,7 +6,7 @@ use muster_core::footprint::Field::{Annotation, Label};
 use muster_core::footprint::Verb::{Create, Patch, Update};
 use muster_core::footprint::{Purpose, Write, patch, whole};
 use muster_core::types::Rule;
-use muster_core::types::labels::{DESTROYED, ORDER};
+use muster_core::types::labels::{CLUSTER_TOKEN, DESTROYED, ORDER};
 
 pub(super) const WRITES: &[Write] = &[
     Write {
@@ -29,6 +29,7 @@ pub(super) const WRITES: &[Write] = &[
                 &[
                     Label(ORDER),
                     Label(DESTROYED),
+                    Label(CLUSTER_TOKEN),
                     Annotation("muster.internal/leave"),
                     Annotation("muster.internal/reboot"),
                     Annotation("etcd.k3s.cattle.io/remove"),

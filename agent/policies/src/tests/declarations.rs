@@ -8,6 +8,7 @@ use muster_core::feature::{Feature, Guard, Step};
 use muster_core::gossip::Role;
 use muster_core::types::{Hazard, Instant, KeyState, KeyStep, Known, MusterStage};
 
+use crate::add_on_placement::{PlacementStep, PodVersion};
 use crate::add_ons::{AddOn, AddOnStep};
 use crate::address::AddressStep;
 use crate::backups::{BackupStep, FinalStep};
@@ -42,6 +43,7 @@ fn each_step_that_can_do_harm_names_its_row_and_its_guard() {
     expect(SpaceStep::Defragment, Some(Repair), Guard::Server);
     expect(RestartPods, Some(Repair), Guard::Member);
     expect(AddOnStep::AddSecondPod(AddOn::CoreDns), Some(Heal), Guard::Healer);
+    expect(PlacementStep::StopJob(PodVersion::default()), Some(Heal), Guard::Healer);
     expect(AddressStep::Hold { may: true }, None, Guard::Managed);
     expect(AddressStep::Hold { may: false }, None, Guard::None);
     expect(BackupStep::Final(FinalStep::StopK3s), None, Guard::OnlyVoter);

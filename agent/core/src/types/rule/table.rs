@@ -1007,6 +1007,10 @@ rules! {
             "the API server has rejected Muster's change to CoreDNS or Traefik"
             | "retries"
             | "allow the change, for example in your admission policy, or set `healing.spread-add-ons` to `off`";
+        AddOnMisplaced "add-on-misplaced" Either:
+            "a Helm job, local-path-provisioner or Traefik [runs on a worker](security.md#k3ss-add-ons), or waits because no server or spare takes it"
+            | "keeps new pods off workers with an admission policy, and moves the earlier ones"
+            | "follow `muster why`. The policy needs k3s v1.36, and a server or a spare with room for the pod";
         OrdersUnprotected "orders-unprotected" Either:
             "the admission policy `muster-node-protection` is not in force, so [orders on Nodes](security.md#orders-on-nodes) are ignored"
             | "a server writes the policy, and removes earlier orders"

@@ -1,5 +1,6 @@
 //! Tokens, keys and certificates.
 
+mod add_on_placement;
 mod api_client;
 mod boundaries;
 pub(super) mod encryption;
@@ -18,6 +19,7 @@ pub(super) const FILES: &[&[Scenario]] = &[
     encryption::SCENARIOS,
     expiry::SCENARIOS,
     forged_orders::SCENARIOS,
+    add_on_placement::SCENARIOS,
     boundaries::SCENARIOS,
     kubeconfigs::SCENARIOS,
 ];

@@ -93,6 +93,9 @@ pub(super) const ROWS: &[Row] = &[
     ),
     row("Removes Muster's own values for Traefik", DELETION),
     row("Two variables make CoreDNS", End::PlayedBy("add-ons")),
+    row("[k3s's add-ons stay off workers]", IN_USE),
+    row("It marks an agent that has the cluster token", IN_USE),
+    row("Earlier pods of those add-ons", End::Stays),
     removed(
         "A machine shows that it can run a pod",
         r#"patch $NODE/status '{"metadata":{"annotations":{"muster.internal/pod-test":"an-old-answer"}}}'
