@@ -83,6 +83,13 @@ pub(super) fn rebind(ctx: &Invocation, args: &RebindArgs) -> anyhow::Result<u8> 
         anyhow!("{cause:#}. No data was deleted, but the claim may have no volume until you run this command again")
     })?;
     paragraph!("\nDone: the claim is bound to {}. If you have stopped its pod, start it again.", target.name);
+    if plan.old_node != target.name {
+        paragraph!(
+            "When you have checked the data, delete the directory on {0}, and run muster backup now on a server. A \
+             restore of an older backup onto new machines would use the copy on {0} again.",
+            plan.old_node
+        );
+    }
     Ok(DONE)
 }
 
