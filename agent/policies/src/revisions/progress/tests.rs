@@ -2,6 +2,7 @@ use muster_core::config::revisions::{Failure, Imported, Revision, Revisions};
 use muster_core::decide::Observed;
 use muster_core::decide::pause::PauseSeen;
 use muster_core::decide::shared_settings::{explain_wait_for_server, has_current_revision};
+use muster_core::founding::testing::id;
 use muster_core::gossip::{Role, Unhealthy};
 use muster_core::status::findings::{FixedBy, findings};
 use muster_core::types::{Known, Pause};
@@ -48,11 +49,12 @@ fn result_after(seconds: u64, mut seen: Observed, copy: &Revisions) -> Option<Re
 }
 
 #[test]
-fn a_worker_that_checked_a_change_is_awaited_and_its_silence_takes_the_change_back() {
-    let seen = member([at(Progress::Applied), at(Progress::Applied)]);
-    let copy = checked_by(&["worker"]);
+fn a_server_that_checked_a_change_is_awaited_and_its_silence_takes_the_change_back() {
+    let mut seen = member([at(Progress::Waiting), at(Progress::Applied)]);
+    view(&mut seen).peers.get_mut(&id(2)).unwrap().live = false;
+    let copy = checked_by(&["node2"]);
     assert_eq!(result_after(299, seen.clone(), &copy), None);
-    assert_eq!(result_after(300, seen.clone(), &copy).unwrap().unwrap_err().machine, "worker");
+    assert_eq!(result_after(300, seen.clone(), &copy).unwrap().unwrap_err().machine, "node2");
 
     let undo = Revisions { is_undo: true, ..copy.clone() };
     assert_eq!(result_after(60, seen.clone(), &undo), None);
