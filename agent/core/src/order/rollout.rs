@@ -53,7 +53,9 @@ fn wait_after_own_start(status: &Status) -> Blocker {
 /// A machine's progress towards a k3s release.
 pub fn describe_k3s_step(machine: &StatusPeer, release: &str) -> Step {
     let has_release = machine.k3s_version.as_deref() == Some(release);
-    let is_done = has_release && machine.serves() && !machine.unhealthy;
+    // An agent that has finished and then vanished holds nothing up.
+    let was_ready_agent = !machine.live && machine.role == Role::Agent && machine.ready == Some(true);
+    let is_done = has_release && (machine.serves() || was_ready_agent) && !machine.unhealthy;
     let note = match () {
         () if !machine.live => "does not answer",
         () if is_done => "done",

@@ -272,3 +272,19 @@ fn a_drill_that_stops_nothing_ends_with_the_reason_of_the_guard() {
     assert_eq!(drill::read_stop(&status, false, false), State::Refused(blocker));
     assert_eq!(drill::read_stop(&status, true, true), State::Done);
 }
+
+#[test]
+fn an_upgrade_of_k3s_waits_for_a_silent_agent_only_briefly_and_only_if_it_has_not_finished() {
+    let is_done = |release: &str, silent_seconds| {
+        let timeline = vec![PhaseTime { phase: Phase::Serving, at_seconds: 0.0, seconds: 600.0 }];
+        let mut status = Status { timeline, ..testing::cluster() };
+        let agent = status.peers.iter_mut().find(|peer| peer.name == "node4").unwrap();
+        (agent.live, agent.silent_seconds) = (false, Some(silent_seconds));
+        agent.k3s_version = Some(release.to_owned());
+        rollout::read_k3s_upgrade(&status, &Upgrade::new(1, testing::K3S, cluster_id())).state == State::Done
+    };
+
+    assert!(is_done(testing::K3S, 1));
+    assert!(!is_done("v1.30.1+k3s1", 119));
+    assert!(is_done("v1.30.1+k3s1", 120));
+}

@@ -8,13 +8,14 @@ use std::time::Duration;
 use muster_core::config::revisions::{Failure, Progress, RevisionClaim, Revisions, Stage, Stamp};
 use muster_core::decide::admission::{Admitted, to};
 use muster_core::decide::change::trial_limits::has_enough_servers_for_trial;
+use muster_core::decide::heal::quorum::has_member;
 use muster_core::decide::shared_settings::{members, revision_of, stamp};
 use muster_core::feature::View;
 use muster_core::gossip::{Ask, Claim, Role};
 use muster_core::types::receipt::{Blocker, Cause};
 use muster_core::types::{Instant, brief};
 
-/// How long a machine that has accepted a change may be unreachable. It is enough for a reboot.
+/// How long a machine may be unreachable before a change is blamed for that. It is enough for a reboot.
 const SILENCE_LIMIT: Duration = Duration::from_secs(300);
 /// The time in which a server hears from every live machine. Those that do not gossip report once a minute.
 const ALL_HEARD_WITHIN: Duration = Duration::from_secs(90);
@@ -92,12 +93,7 @@ pub fn list_awaited<'a>(seen: View<'a>, copy: &'a Revisions) -> BTreeSet<&'a str
     let has_copy = |claim: &Claim| stamp(claim) == Some(&copy.stamp);
     let is_rolling = copy.stamp.stage == Stage::Rolling;
 
-    if is_rolling {
-        // Also wait for the voters that have the copy, because Muster 0.3.0 leaves `checked_by` empty.
-        let voters =
-            seen.heard().filter(|claim| has_copy(claim) && seen.record.voters.contains_key(&claim.name));
-        awaited.extend(voters.map(|claim| &*claim.name));
-    } else if seen.core.running_for() >= ALL_HEARD_WITHIN {
+    if !is_rolling && seen.core.running_for() >= ALL_HEARD_WITHIN {
         // A change that is not rolling waits only for live machines that Muster has not heard since its start. By now
         // it has heard them all.
         return BTreeSet::new();
@@ -117,6 +113,33 @@ pub fn list_awaited<'a>(seen: View<'a>, copy: &'a Revisions) -> BTreeSet<&'a str
     }
     awaited.remove(&*seen.node.name);
     awaited
+}
+
+/// Whether the change fails if the machine `name` stays unreachable.
+///
+/// For an etcd member it does, because no other server can restart while that one is missing. Any other machine
+/// comes and goes for reasons of its own. It counts only if it fell silent while it was trying the change, and no
+/// machine of its kind has passed that trial.
+fn is_silence_a_failure(seen: View<'_>, copy: &Revisions, name: &str) -> bool {
+    // A failed undo would bring the bad settings back.
+    if copy.is_undo {
+        return false;
+    }
+    if seen.record.voters.contains_key(name) || has_member(seen.core.members(), name) {
+        return true;
+    }
+
+    let list_at = |progress| {
+        let has_copy = seen.heard().filter(|claim| stamp(claim) == Some(&copy.stamp));
+        has_copy.filter(move |claim| revision_of(claim).is_some_and(|theirs| theirs.progress == progress))
+    };
+    list_at(Progress::Trying).filter(|claim| claim.name == name).any(|claim| {
+        let is_terminated =
+            claim.instance.as_ref().is_some_and(|instance| seen.instances.is_terminated(instance));
+        let is_proven =
+            list_at(Progress::Applied).any(|other| other.role == claim.role && other.pool == claim.pool);
+        !is_terminated && !is_proven
+    })
 }
 
 /// Tracks since when each awaited machine has been unreachable, during one change.
@@ -156,14 +179,13 @@ impl Rollout {
 
         for name in awaited {
             let silence = seen.age(*self.silent_since.entry(name.to_owned()).or_insert(seen.now));
-            if !copy.is_undo && silence >= SILENCE_LIMIT {
+            let may_fail = is_silence_a_failure(seen, copy, name);
+            if may_fail && silence >= SILENCE_LIMIT {
                 let cause = "it accepted the change, and has not answered for 5 minutes".to_owned();
                 return Some(Err(Failure { machine: name.to_owned(), cause }));
             }
-            // An unreachable machine delays an undo but never fails it, because that would bring the bad settings
-            // back. The machine gets the undo when it returns.
-            let may_skip_machine = copy.is_undo && silence >= ALL_HEARD_WITHIN;
-            if !may_skip_machine {
+            // Any other machine gets time to restart Muster or to poll. After that, it fetches the change when it returns.
+            if may_fail || silence < ALL_HEARD_WITHIN {
                 is_done = false;
             }
         }

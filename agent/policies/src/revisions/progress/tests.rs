@@ -5,7 +5,7 @@ use muster_core::decide::shared_settings::{explain_wait_for_server, has_current_
 use muster_core::founding::testing::id;
 use muster_core::gossip::{Role, Unhealthy};
 use muster_core::status::findings::{FixedBy, findings};
-use muster_core::types::{Known, Pause};
+use muster_core::types::{InstanceStatus, Known, Pause};
 
 use super::*;
 use crate::revisions::rollout::Rollout;
@@ -64,6 +64,51 @@ fn a_server_that_checked_a_change_is_awaited_and_its_silence_takes_the_change_ba
     view(&mut cut_off).peers.clear();
     cut_off.k3s.api = Known::Yes(false);
     assert_eq!(result_after(900, cut_off, &copy), None);
+}
+
+/// The servers have applied the change, and the agent node4 fell silent at this point.
+fn with_silent_agent(progress: Progress) -> Observed {
+    let mut seen = member([at(Progress::Applied), at(Progress::Applied)]);
+    hear_agent(&mut seen, 4, progress, "");
+    view(&mut seen).peers.get_mut(&id(4)).unwrap().live = false;
+    seen
+}
+
+fn hear_agent(seen: &mut Observed, number: u8, progress: Progress, pool: &str) {
+    let ours = settings(&[]);
+    let mut agent = Claim { role: Role::Agent, pool: pool.into(), ..server(number, &healer(&ours).1, &ours) };
+    agent.instance = Some(format!("aws i-{number}").as_str().into());
+    agent.restart.revision = Some(Box::new(at(progress)));
+    hears(seen, agent, &ours);
+}
+
+#[test]
+fn an_agent_that_never_ran_a_change_delays_it_briefly_and_never_takes_it_back() {
+    let copy = checked_by(&["node4"]);
+    let unheard = member([at(Progress::Applied), at(Progress::Applied)]);
+    for seen in [unheard, with_silent_agent(Progress::Receiving), with_silent_agent(Progress::Waiting)] {
+        assert_eq!(result_after(89, seen.clone(), &copy), None);
+        assert_eq!(result_after(90, seen.clone(), &copy), Some(Ok(())));
+        assert_eq!(result_after(900, seen, &copy), Some(Ok(())));
+    }
+}
+
+#[test]
+fn an_agent_that_falls_silent_in_its_trial_takes_a_change_back_unless_something_else_explains_that() {
+    let copy = checked_by(&["node4"]);
+    let is_taken_back = |seen: &Observed| result_after(300, seen.clone(), &copy).unwrap().is_err();
+    let mut seen = with_silent_agent(Progress::Trying);
+    assert_eq!(result_after(299, seen.clone(), &copy), None);
+    assert!(is_taken_back(&seen));
+
+    let mut terminated = seen.clone();
+    heal_of(&mut terminated).instances.statuses.insert("aws i-4".into(), InstanceStatus::Terminated);
+    assert!(!is_taken_back(&terminated));
+
+    hear_agent(&mut seen, 5, Progress::Applied, "gpu");
+    assert!(is_taken_back(&seen), "another pool has other settings");
+    hear_agent(&mut seen, 6, Progress::Applied, "");
+    assert!(!is_taken_back(&seen));
 }
 
 #[test]

@@ -18,6 +18,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     )
     .long(),
     Scenario::new(
+        "config-worker-vanishes",
+        "a worker loses its power before its turn: the change is done without it, and it applies the change on its return",
+        finish_without_worker,
+    )
+    .long(),
+    Scenario::new(
         "config-undo",
         "undo works on parked machines, and a second one without the API",
         undo_late_failures,
@@ -49,6 +55,21 @@ fn await_worker(ctx: &mut Context) -> Result<()> {
     run(&worker, "muster uninstall --yes")?;
     join(ctx, &server, "--worker", &worker)?;
     wait_for(ctx, &server, "muster config diff | grep 'No machine differs'", 90)
+}
+
+fn finish_without_worker(ctx: &mut Context) -> Result<()> {
+    let mut lab = ctx.cluster().default_waits().up()?;
+    let server = lab.hosts[0].clone();
+    let worker = invite_host(ctx, &mut lab, "--worker")?;
+    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+
+    config(ctx, &server, "begun_seconds", "set k3s.agent-config.kubelet-arg+ max-pods=77 --no-wait", true)?;
+    worker.power_cut()?;
+    wait_for(ctx, &server, r#"grep '"number":1,"stage":"done"' /var/lib/muster/revisions.json"#, 240)?;
+
+    worker.start()?;
+    wait_for(ctx, &server, "kubectl get node node2 -o json | grep max-pods=77", 180)?;
+    ctx.formed(&lab, &lab.hosts, 1, 60).map(drop)
 }
 
 fn undo_late_failures(ctx: &mut Context) -> Result<()> {
