@@ -21,7 +21,7 @@ use muster_core::config::next_token::{NextToken, Stage};
 use muster_core::decide::admission::Operation;
 use muster_core::decide::admission::requirements::check_token_rotation;
 use muster_core::gossip::Role;
-use muster_core::identity::successor;
+use muster_core::identity::{GroupToken, successor};
 use muster_core::order::rollout::Rotation;
 use muster_core::types::Secret;
 use muster_sys::edge::clock;
@@ -107,7 +107,9 @@ fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow
     if let Some(earlier) = next_token_file::FILE.read(state_dir).into_result()? {
         let gossiped_ids = server.status.peers.iter().filter_map(|peer| peer.id.parse().ok());
         let known: BTreeSet<_> = server.record.peers.keys().cloned().chain(gossiped_ids).collect();
-        next.inherit(&earlier, &known);
+        next.inherit(&earlier, &known, |token| {
+            GroupToken::Cluster(token.clone()).id(&server.settings.cluster)
+        });
     }
     next_token_file::FILE.write(state_dir, &next)?;
     eprintln!("Every machine gets the new token. k3s keeps running meanwhile.");

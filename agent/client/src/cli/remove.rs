@@ -78,7 +78,9 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
 
     let revocation = Revocation::find(&cluster, name, machine);
     match runtime.block_on(api.node(name)) {
-        Known::Yes(node) => remove_with_node(ctx, &cluster, args, name, machine, &node, &revocation),
+        Known::Yes(node) => {
+            remove_with_node(ctx, &cluster, args, name, machine, &node, &revocation.or_worker_of(&node))
+        }
         Known::Absent if machine.is_some_and(StatusPeer::has_left) => {
             println!("{name} has left the cluster already.");
             remove_without_node(ctx, &cluster, &revocation)

@@ -30,8 +30,11 @@ pub struct NextToken {
     /// The machines that get the new token: the members when it was made, and those that joined before the rotation
     /// was done. Empty until Muster has listed them.
     pub members: BTreeSet<NodeId>,
-    /// The machines that get the new worker token, once the rotation is done.
+    /// The workers that get the new worker token although no Node showed them during the rotation, for example
+    /// because they were still joining. The others are known from their Nodes.
     pub workers: BTreeSet<NodeId>,
+    /// The IDs of the tokens before this token's predecessor, newest first, as far back as the last leak.
+    pub earlier_ids: Vec<String>,
     /// The machines that missed a token because they were off during an earlier `leaked` rotation. They stay out of
     /// `members` while they are off.
     pub left_out: BTreeSet<NodeId>,
@@ -53,6 +56,8 @@ struct NextTokenText<T> {
     members: BTreeSet<NodeId>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     workers: BTreeSet<NodeId>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    earlier_ids: Vec<String>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     left_out: BTreeSet<NodeId>,
     made_unix: i64,
@@ -60,42 +65,69 @@ struct NextTokenText<T> {
     leaked: bool,
 }
 
-/// For this long after a rotation, workers may not have contacted this server with their new token yet, so a new
-/// list of workers could lack them. Another rotation within this time therefore inherits the list.
-const WORKERS_RETURN_SECONDS: i64 = 86_400;
+/// With the predecessor, this lets a worker miss twelve rotations.
+const MAX_EARLIER_IDS: usize = 11;
 
 impl NextToken {
     /// The first stage of a rotation.
     pub fn new(token: Secret, made_unix: i64, leaked: bool) -> Self {
         let [members, workers, left_out]: [BTreeSet<NodeId>; 3] = Default::default();
-        Self { token, stage: Stage::Known, members, workers, left_out, made_unix, leaked }
+        Self {
+            token,
+            stage: Stage::Known,
+            members,
+            workers,
+            earlier_ids: Vec::new(),
+            left_out,
+            made_unix,
+            leaked,
+        }
     }
 
-    /// Carries `left_out` and `workers` over from the previous rotation. `remembered` is every machine that this
-    /// server knows.
-    pub fn inherit(&mut self, earlier: &Self, remembered: &BTreeSet<NodeId>) {
+    /// Carries `left_out` and `earlier_ids` over from the previous rotation. `remembered` is every machine that this
+    /// server knows, and `id` gives a token's public id.
+    pub fn inherit(&mut self, earlier: &Self, remembered: &BTreeSet<NodeId>, id: impl Fn(&Secret) -> String) {
         // After a leak, each known machine that missed the token is left out. Otherwise the old list carries over.
         let missed_token = remembered.difference(&earlier.members);
         self.left_out =
             missed_token.filter(|id| earlier.leaked || earlier.left_out.contains(*id)).cloned().collect();
 
-        let is_recent = self.made_unix.saturating_sub(earlier.made_unix) < WORKERS_RETURN_SECONDS;
-        if is_recent && !self.leaked && !earlier.leaked {
-            self.workers.clone_from(&earlier.workers);
+        // If this server has missed a rotation, such as one that was made by hand, that one may have followed a leak.
+        let earlier_ids = earlier.list_trusted_ids(&id);
+        if self.list_trusted_ids(&id).get(1) == earlier_ids.first() {
+            self.earlier_ids = earlier_ids.into_iter().skip(1).take(MAX_EARLIER_IDS).collect();
         }
     }
 
-    /// Whether a machine gets the worker token now. Until `Done`, a concurrent rotation may still replace this
-    /// token.
-    pub fn is_for_worker(&self, id: &NodeId) -> bool {
-        self.stage == Stage::Done && !self.leaked && self.workers.contains(id)
+    /// The IDs of this token and of those before it, newest first, without any that may have leaked. A worker that
+    /// has run under one of them gets the new worker token.
+    pub fn list_trusted_ids(&self, id: impl Fn(&Secret) -> String) -> Vec<String> {
+        if self.leaked {
+            return vec![id(&self.token)];
+        }
+        let history = successor::token_history(&self.token);
+        history.iter().take(2).map(id).chain(self.earlier_ids.iter().cloned()).collect()
+    }
+
+    /// Whether workers get the worker token now. Until `Done`, a concurrent rotation may still replace this token.
+    pub fn is_for_workers(&self) -> bool {
+        self.stage == Stage::Done && !self.leaked
     }
 
     pub fn parse(text: &[u8]) -> Option<Self> {
-        let NextTokenText::<String> { token, stage, members, workers, left_out, made_unix, leaked, .. } =
-            serde_json::from_slice(text).ok()?;
+        let NextTokenText::<String> {
+            token,
+            stage,
+            members,
+            workers,
+            earlier_ids,
+            left_out,
+            made_unix,
+            leaked,
+            ..
+        } = serde_json::from_slice(text).ok()?;
         let token = token::parse(Secret::new(token).expose()).ok().filter(successor::has_predecessor)?;
-        Some(Self { token, stage, members, workers, left_out, made_unix, leaked })
+        Some(Self { token, stage, members, workers, earlier_ids, left_out, made_unix, leaked })
     }
 
     /// Serialises the token. The result is as secret as the token.
@@ -106,6 +138,7 @@ impl NextToken {
             stage: self.stage,
             members: self.members.clone(),
             workers: self.workers.clone(),
+            earlier_ids: self.earlier_ids.clone(),
             left_out: self.left_out.clone(),
             made_unix: self.made_unix,
             leaked: self.leaked,
@@ -153,35 +186,45 @@ mod tests {
         NextToken::new(successor::next(&old, [7; 32]).unwrap(), made_unix, leaked)
     }
 
+    fn token_id(token: &Secret) -> String {
+        crate::identity::GroupToken::Cluster(token.clone()).id("lab")
+    }
+
     #[test]
     fn a_machine_that_was_off_during_a_leak_is_left_out_of_later_changes() {
         let remembered = BTreeSet::from([id(1), id(2)]);
         let mut earlier = NextToken { members: [id(1)].into(), ..made(0, true) };
         for _ in 0..3 {
             let mut next = made(0, false);
-            next.inherit(&earlier, &remembered);
+            next.inherit(&earlier, &remembered, token_id);
             assert_eq!(next.left_out, [id(2)].into());
             earlier = NextToken { members: [id(1)].into(), ..next };
         }
 
         // It was given the token by hand, and was live at the last change.
         let mut next = made(0, false);
-        next.inherit(&NextToken { members: remembered.clone(), ..earlier }, &remembered);
+        next.inherit(&NextToken { members: remembered.clone(), ..earlier }, &remembered, token_id);
         assert!(next.left_out.is_empty());
     }
 
     #[test]
-    fn the_workers_of_a_recent_change_stay_listed_unless_a_token_has_leaked() {
-        for (was_leaked, is_leaked, later, is_listed) in [
-            (false, false, 60, true),
-            (false, false, WORKERS_RETURN_SECONDS, false),
-            (true, false, 60, false),
-            (false, true, 60, false),
-        ] {
-            let mut next = made(later, is_leaked);
-            next.inherit(&NextToken { workers: [id(4)].into(), ..made(0, was_leaked) }, &BTreeSet::new());
-            assert_eq!(next.workers.contains(&id(4)), is_listed);
-        }
+    fn earlier_tokens_are_trusted_back_to_the_last_leak_or_the_last_rotation_that_was_missed() {
+        let rotate = |earlier: &NextToken, seed, leaked| {
+            let mut next = NextToken::new(successor::next(&earlier.token, [seed; 32]).unwrap(), 0, leaked);
+            next.inherit(earlier, &BTreeSet::new(), token_id);
+            NextToken::parse(&next.text()).unwrap()
+        };
+        let ids = |all: &[&NextToken]| Vec::from_iter(all.iter().map(|next| token_id(&next.token)));
+
+        let leaked = rotate(&made(0, false), 1, true);
+        let second = rotate(&leaked, 2, false);
+        let third = rotate(&second, 3, false);
+        assert_eq!(leaked.list_trusted_ids(token_id), ids(&[&leaked]));
+        assert_eq!(third.list_trusted_ids(token_id), ids(&[&third, &second, &leaked]));
+
+        let mut fourth = NextToken::new(successor::next(&third.token, [4; 32]).unwrap(), 0, false);
+        fourth.inherit(&second, &BTreeSet::new(), token_id);
+        assert_eq!(fourth.list_trusted_ids(token_id), ids(&[&fourth, &third]));
     }
 
     #[test]

@@ -84,6 +84,7 @@ pub(crate) use retired::is_token_retired;
 pub use retired::is_token_used_by_most_servers;
 pub use retries::{Attempt, Retries};
 pub(crate) use server_count::count_wanted_servers;
+pub use since::vanished::ReadyPoller;
 pub use since::{Since, track_since};
 pub use view::is_server;
 

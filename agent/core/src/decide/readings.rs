@@ -13,6 +13,7 @@ use super::heal::{
     HealSeen, LeaseHolder, NodeSeen, Order, OwnSeen, Reach, Requests, RestartSeen, RestoreSeen,
 };
 use super::pause::PauseTimer;
+use super::since::vanished::{self, ReadyPoller};
 use super::since::{Departures, Since, TerminatedPollers, Watcher, track_since};
 use super::{AnnulRequest, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Observed, database};
 use crate::config::Settings;
@@ -58,6 +59,8 @@ pub struct Readings {
 pub struct HealReadings {
     pub survey: SurveyReading,
     pub instances: InstancesSeen,
+    /// The polling machines whose Node contradicts their last claim.
+    pub vanished: BTreeSet<ReadyPoller>,
     pub drains: Drains,
     pub unproven_addresses: BTreeSet<IpAddr>,
     pub node: Known<OwnNode>,
@@ -190,6 +193,7 @@ impl Memory {
         let Readings { now, record, mut peers, k3s, discovery, mut heal, .. } = readings;
         // Correct gossip's view for the machines that are known to be terminated or gone.
         self.terminated.mark_as_silent(&heal.instances, &mut peers);
+        vanished::mark_as_silent(&heal.vanished, &mut peers);
         self.departures.drop_claims(&record, &mut peers);
         let mut seen = Observed {
             watch: self.watcher.update(now, &peers, &record, &k3s, &heal.wal, readings.random_bits),

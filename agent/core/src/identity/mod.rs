@@ -17,6 +17,7 @@ pub mod removals;
 mod status_key;
 pub mod successor;
 pub mod token;
+mod worker_mark;
 
 pub use birth::TokenDate;
 pub use group::GroupToken;
@@ -24,3 +25,4 @@ pub use hashes::{IdentityHashKey, IdentityHashes};
 pub use keys::{BackupKey, ClusterKeys, WorkerKeys};
 pub use node::{Fingerprint, KeyError, NodeKey, id_of};
 pub use status_key::StatusKey;
+pub use worker_mark::WorkerMark;

@@ -5,6 +5,8 @@ use super::zones::LABEL as ZONE_LABEL;
 /// Node annotation with the identity of the machine that serves under this name. It distinguishes a replaced
 /// machine from a renamed one.
 pub const IDENTITY: &str = "muster.internal/identity";
+/// Node annotation with the [`crate::identity::WorkerMark`] of the worker that runs there. Only servers write it.
+pub const WORKER: &str = "muster.internal/worker";
 /// Annotation on a Node or a local volume, with the [`super::Instance`] of its machine.
 pub const INSTANCE: &str = "muster.internal/instance";
 /// Node annotation with the labels and taints that Muster has set there, as JSON.

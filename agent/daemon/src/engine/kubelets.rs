@@ -53,6 +53,11 @@ impl KubeletLeases {
         }
     }
 
+    /// Whether the last list had this Node's Lease, and the Lease had not missed a renewal.
+    pub(crate) fn is_renewed(&self, name: &str) -> bool {
+        self.renewals.get(name).is_some_and(|renewal| self.listed_at - renewal.first_seen_at < OVERDUE.start)
+    }
+
     /// The names of at most `limit` overdue Nodes, preferring those that have stopped renewing most recently.
     pub fn list_overdue(&self, limit: usize) -> BTreeSet<String> {
         let measure_silence = |renewal: &Renewal| self.listed_at - renewal.first_seen_at;

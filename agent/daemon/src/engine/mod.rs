@@ -99,6 +99,7 @@ pub struct RealWorld {
     sqlite_job: tasks::Job<anyhow::Result<()>>,
     survey: heal::survey::Survey,
     instances: heal::instances::Instances,
+    pollers: tasks::Probe<heal::pollers::PollerSensor>,
     drivers: drivers::Drivers,
     reporter: report::reporter::Reporter,
 }
@@ -117,6 +118,7 @@ impl RealWorld {
         drop(self.peers.listener);
         self.survey.stop();
         self.health.vitals.stop();
+        self.pollers.stop();
         self.database.stop();
         self.peers.gossip.shutdown().await;
     }

@@ -183,6 +183,7 @@ pub(super) async fn assemble(
         sqlite_job: Job::default(),
         survey: Survey::new(&wake),
         instances: super::heal::instances::Instances::new(&wake),
+        pollers: super::tasks::Probe::new(&wake),
         drivers: Drivers::default(),
         reporter: Reporter::new(&settings.run_dir, started, Arc::clone(&status_endpoint), decisions),
         k3s,

@@ -6,6 +6,7 @@
 //! | database | `database.rs` | on a server or a possible one | 3 s | 15 s |
 //! | survey | `heal/survey.rs` | on a server that serves | 1 or 3 s | 12 s |
 //! | instances | `heal/instances.rs` | with a cloud, while machines are unreachable | 5 s to 2 min | |
+//! | vanished pollers | `heal/pollers.rs` | on a server that Ready machines poll | 3 s | |
 //! | vitals | `report/vitals.rs` | on a server whose k3s runs | 30 s | |
 //! | ports | `host/probes.rs` | after the host was prepared | see there | |
 //! | hazards of the host | `host/probes.rs` | on a member | 10 min; 60 s while it has one | |
@@ -36,6 +37,7 @@
 //! | heartbeat | `backups/heartbeat.rs` | with a store, on a server that serves | 60 s | |
 //! | the administrators' binding | `admin_binding.rs` | on a server that serves | 10 s | |
 //! | removed machines | `removals.rs` | on a server | 5 s | 20 s |
+//! | workers' Nodes | `token/nodes.rs` | on a server with workers, or after a rotation | 30 s, and 0.2 s for each Node | |
 //! | the user's Gateway API | `k3s_upgrade/gateway_api.rs` | on a server that has staged the upgrade to v1.37 | 10 s | |
 //! | the pods' addresses | `stranded_pods.rs` | while k3s is Ready | 10 s | |
 //!

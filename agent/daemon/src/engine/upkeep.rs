@@ -3,11 +3,12 @@
 
 use muster_core::decide::change::wants_turn;
 use muster_core::decide::heal::{counts_as_gone_without_node, instances_to_look_up, list_terminated_names};
-use muster_core::decide::{Observed, find_start_blocker, is_token_used_by_most_servers, tasks};
+use muster_core::decide::{Observed, ReadyPoller, find_start_blocker, is_token_used_by_most_servers, tasks};
 use muster_core::types::chain;
 use muster_k3s::service::permit;
 
 use super::RealWorld;
+use super::heal::pollers::PollerSensor;
 use super::heal::survey::SurveyInput;
 use super::report::vitals::VitalsSensor;
 use crate::engine::requests;
@@ -74,6 +75,10 @@ impl RealWorld {
             turn_wanted: wants_turn(seen),
         };
         self.health.vitals.run_if(tasks::reads_vitals(seen), || VitalsSensor(surveyor.clone().into()));
+        let view = &self.peers.view;
+        let has_pollers =
+            seen.record.is_member_server() && ReadyPoller::list(&view.borrow()).next().is_some();
+        self.pollers.run_if(has_pollers, || PollerSensor::new(surveyor.clone().into(), view.clone()));
         self.watch_memory(seen);
         self.peers.listener.set_removed_addresses(seen.peers.list_removed_addresses());
         self.survey.run_if(tasks::surveys(seen), surveyor, survey_input);

@@ -74,12 +74,18 @@ fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
 
+struct Offer {
+    next: NextToken,
+    /// The machines that get the worker token.
+    workers: BTreeSet<NodeId>,
+}
+
 /// Answers machines that ask for the new token.
 pub(crate) struct Handover {
     cluster: String,
     signer: Arc<Signer>,
     challenges: Challenges,
-    offer: Mutex<Option<NextToken>>,
+    offer: Mutex<Option<Arc<Offer>>>,
 }
 
 impl Handover {
@@ -92,13 +98,13 @@ impl Handover {
         }
     }
 
-    /// Offers this token from now on, only to the machines that it names.
-    pub(crate) fn offer(&self, next: Option<NextToken>) {
-        *lock(&self.offer) = next;
+    /// Offers this token from now on, only to its members, and the worker token only to `workers`.
+    pub(crate) fn offer(&self, next: NextToken, workers: BTreeSet<NodeId>) {
+        *lock(&self.offer) = Some(Arc::new(Offer { next, workers }));
     }
 
     pub(crate) fn withdraw_offer(&self) {
-        self.offer(None);
+        *lock(&self.offer) = None;
     }
 
     /// Answers a request for the token; `None` for any other request.
@@ -108,9 +114,11 @@ impl Handover {
         }
         let not_found = || Some(response(StatusCode::NOT_FOUND, "there is no token for this machine\n"));
         let Some((requester, key)) = request.uri().query().and_then(parse_query) else { return not_found() };
-        let Some(next) = lock(&self.offer).clone() else { return not_found() };
+        let Some(offer) = lock(&self.offer).clone() else { return not_found() };
+        let Offer { next, workers } = &*offer;
         let is_member = next.members.contains(&requester);
-        if !is_member && !next.is_for_worker(&requester) {
+        let is_worker = next.is_for_workers() && workers.contains(&requester);
+        if !is_member && !is_worker {
             return not_found();
         }
         let request_target = request_target(&requester, &key);
@@ -218,20 +226,20 @@ mod tests {
     async fn a_listed_worker_gets_only_the_worker_token_and_none_after_a_leak() {
         let old = Secret::new("correct-horse-battery-staple".into());
         let token = successor::next_with_passwords(&old, [7; 32]).unwrap();
-        let workers = [signer(2).node_id().clone()].into();
-        let done = NextToken { stage: Stage::Done, workers, ..NextToken::new(token.clone(), 1, false) };
+        let workers = BTreeSet::from([signer(2).node_id().clone()]);
+        let done = NextToken { stage: Stage::Done, ..NextToken::new(token.clone(), 1, false) };
         let handover = Arc::new(Handover::new("lab", &signer(1).into()));
         let served = serve(&handover);
         let at = served.address().await;
 
-        handover.offer(Some(done.clone()));
+        handover.offer(done.clone(), workers.clone());
         let received = client(2, 1).ask(at, |bytes| Some(bytes.to_vec())).await.unwrap();
         assert_eq!(received, *NextWorkerToken::derive("lab", &token).text());
         assert!(client(3, 1).ask(at, NextWorkerToken::parse).await.is_err(), "it is not listed");
 
         for refused in [NextToken { leaked: true, ..done.clone() }, NextToken { stage: Stage::Used, ..done }]
         {
-            handover.offer(Some(refused));
+            handover.offer(refused, workers.clone());
             assert!(client(2, 1).ask(at, NextWorkerToken::parse).await.is_err());
         }
     }
@@ -245,7 +253,7 @@ mod tests {
         let served = serve(&handover);
         let at = served.address().await;
         assert!(client(2, 1).ask(at, NextToken::parse).await.is_err(), "there is none yet");
-        handover.offer(Some(next.clone()));
+        handover.offer(next.clone(), BTreeSet::new());
         assert_eq!(client(2, 1).ask(at, NextToken::parse).await.unwrap(), next);
         // A machine that was no member has the old token, too.
         assert!(client(3, 1).ask(at, NextToken::parse).await.unwrap_err().to_string().contains("404"));

@@ -4,6 +4,7 @@
 //! it stops accepting the old token. Muster then restarts.
 
 mod handover;
+mod nodes;
 mod worker;
 
 use std::collections::BTreeSet;
@@ -21,6 +22,8 @@ use muster_core::feature::View;
 use muster_core::gossip::{Signer, TokenClaim};
 use muster_core::identity::GroupToken;
 use muster_core::types::{Instant, NodeId, Secret};
+use muster_daemon::engine::tasks::Probe;
+use muster_policies::token::workers::{AgentNodes, list_recipients};
 use muster_policies::token::{Succession, Token, TokenChange, TokenSeen, TokenStep, list_trusted_senders};
 use muster_sys::edge::fs::state::AnyStateFile;
 use muster_sys::edge::http::Http;
@@ -28,6 +31,7 @@ use muster_sys::edge::{clock, fs};
 use tokio::sync::Notify;
 
 use self::handover::{Handover, TokenClient};
+use self::nodes::NodeSensor;
 use self::worker::Worker;
 use muster_daemon::engine::context::{Context, Controls};
 use muster_daemon::engine::driver::{Driver, Launch, Supplies, Tick};
@@ -55,6 +59,7 @@ pub(super) struct TokenDriver {
     http: Arc<Http>,
     signer: Arc<Signer>,
     handover: Arc<Handover>,
+    nodes: Probe<NodeSensor>,
     /// A token that a server has sent, and that is not saved yet.
     received: Option<NextToken>,
     /// When Muster restarts to derive all its keys from the new token.
@@ -81,6 +86,7 @@ impl Driver for TokenDriver {
             requests_sent: 0,
             http: Arc::clone(context.http),
             handover: Arc::new(Handover::new(&settings.cluster, &signer)),
+            nodes: Probe::new(context.wake),
             signer,
             received: None,
             restart_at: None,
@@ -89,26 +95,29 @@ impl Driver for TokenDriver {
 
     async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> Token {
         if tick.record.certificate.is_none() {
-            return Token { tokens: None, claim: self.claim() };
+            return Token { tokens: None, claim: self.claim(), nodes: None };
         }
         self.reload_token_file();
-        Token { tokens: self.observe(), claim: self.claim() }
+        Token { tokens: self.observe(), claim: self.claim(), nodes: self.nodes.get(tick.now) }
     }
 
-    fn update_sensors(&mut self, seen: View<'_, Token>, _: &Context<'_>) {
+    fn update_sensors(&mut self, seen: View<'_, Token>, context: &Context<'_>) {
+        let is_recent = |next: &&NextToken| {
+            clock::wall_seconds().saturating_sub(next.made_unix) < HANDOVER_PERIOD.as_secs() as i64
+        };
+        let offered = self.next.as_ref().filter(is_recent);
+        let needs_nodes = offered.is_some() || seen.live().any(|claim| claim.token.worker);
+        let manages_k3s = seen.record.is_member_server() && seen.record.pending_adoption_step().is_none();
+        self.nodes.run_if(manages_k3s && needs_nodes, || NodeSensor(context.reader()));
+
         if !is_in_cluster(seen.own) {
             return;
         }
-        let Some(next) = &self.next else { return };
-        let age = clock::wall_seconds().saturating_sub(next.made_unix);
-        if age >= HANDOVER_PERIOD.as_secs() as i64 {
-            self.handover.withdraw_offer();
-            return;
-        }
+        let Some(next) = offered else { return self.handover.withdraw_offer() };
         // Removed machines must not get the token. A step takes them off the saved lists, but it may fail.
         let members = &next.members - &seen.peers.removed;
         let workers = &next.workers - &seen.peers.removed;
-        self.handover.offer(Some(NextToken { members, workers, ..next.clone() }));
+        self.handover.offer(NextToken { members, workers, ..next.clone() }, list_recipients(seen));
     }
 
     async fn perform(
@@ -117,13 +126,17 @@ impl Driver for TokenDriver {
         seen: View<'_, Token>,
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
-        match step.into_inner() {
+        match step.get().clone() {
             TokenStep::Ask(servers) => self.ask(&servers, &seen.peers.removed, controls),
             TokenStep::Accept => self.save_received_token(controls.wake),
             // These three save who gets the new token, who gets the new worker token, and the stage reached.
             TokenStep::List(members) => self.save_change(|next| next.members = members, controls.wake),
             TokenStep::ListWorkers(workers) => self.save_change(|next| next.workers = workers, controls.wake),
             TokenStep::Reach(stage) => self.save_change(|next| next.stage = stage, controls.wake),
+            TokenStep::MarkNodes(markings) => {
+                let work = nodes::mark(controls.reader().into_writer(&step)?, markings);
+                Ok(controls.start_job(work, Self::amend_nodes))
+            }
             TokenStep::RestartAfter(wait) => Ok(self.schedule_restart(wait)),
         }
     }
@@ -193,7 +206,7 @@ impl TokenDriver {
             return Some(worker.observe(self.restart_at.is_some()));
         }
         let starting_token = self.starting_token.as_ref()?;
-        let without_secret = |next: &NextToken| TokenChange::of(next, self.id(&next.token));
+        let without_secret = |next: &NextToken| TokenChange::of(next, |token| self.id(token));
         let succession = |received| Succession::of(received, self.next.as_ref());
         Some(TokenSeen {
             id_at_start: self.id(starting_token),
@@ -240,6 +253,16 @@ impl TokenDriver {
             Ok(token)
         };
         Ok(controls.start_job(request, |driver: &mut Self, token| driver.received = Some(token)))
+    }
+
+    fn amend_nodes(&mut self, found: AgentNodes) {
+        self.nodes.output.amend(|listed| {
+            if let Some(listed) = listed
+                && !found.is_empty()
+            {
+                Arc::make_mut(listed).extend(found);
+            }
+        });
     }
 
     fn schedule_restart(&mut self, wait: Duration) -> Outcome {

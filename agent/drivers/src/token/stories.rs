@@ -95,7 +95,7 @@ impl Story for World {
         // The ids of the scene have no keys.
         Arc::make_mut(record.certificate.as_mut().unwrap()).first_servers.push(signer(2).node_id().clone());
         let members = [id(1), id(2), id(3), signer(1).node_id().clone()].into();
-        self.handover.offer(Some(NextToken { members, ..new_token(Stage::Known) }));
+        self.handover.offer(NextToken { members, ..new_token(Stage::Known) }, [].into());
     }
 
     fn configure(&mut self, _: &Outside, settings: &mut Settings) {

@@ -27,7 +27,7 @@ fn the_token_is_offered_for_thirty_days_and_never_to_a_removed_machine() {
         for (age, statuses) in [(period - 1, [401, 404]), (period, [404, 404])] {
             driver.next = Some(build_next(&driver, Stage::Used, age));
             let mut features = Features::default().with::<Token>();
-            *features.get_mut() = Token { tokens: driver.observe(), claim: driver.claim() };
+            *features.get_mut() = Token { tokens: driver.observe(), claim: driver.claim(), nodes: None };
             seen.features = features.into();
             driver.update_sensors(seen.view_of().unwrap(), &real.context());
 

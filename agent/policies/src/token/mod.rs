@@ -9,28 +9,32 @@
 //! A machine advances a stage once every live member reports the previous one in its claim, so no machine sends
 //! with a token that another cannot read. A stale view only makes it wait. Each step is saved before it is taken.
 //!
-//! The change lists the `members` and `workers` that may get the new token. If the old token has leaked, a thief can
-//! pose as a machine, so these lists are stricter. When the change is done, each machine restarts Muster.
+//! The change lists the `members` that may get the new token. If the old token has leaked, a thief can pose as a
+//! machine, so that list is stricter. When the change is done, each machine restarts Muster.
 //!
 //! Workers take no part in the stages. Afterwards the servers answer a worker's polls by saying that its token is
-//! retired, and the worker asks them for the new one.
+//! retired, and the worker asks them for the new one. The servers know from the Nodes who may get it: `workers.rs`.
 
 mod step;
+pub mod workers;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::config::{NextToken, Settings, Stage};
 use muster_core::decide::{is_server, is_token_used_by_most_servers};
 use muster_core::feature::{ClaimPart, Condition, Feature, Situation, View, Work};
-use muster_core::gossip::{Claim, Role, TokenClaim};
+use muster_core::footprint::Write;
+use muster_core::gossip::{Claim, MAX_GOSSIPING_SPARES, Role, TokenClaim};
 use muster_core::identity::successor;
 use muster_core::ledger::{Data, Record};
 use muster_core::status::Status;
-use muster_core::types::{NodeId, Rule, Why};
+use muster_core::types::{NodeId, Rule, Secret, Why};
 
 pub use step::TokenStep;
+use workers::AgentNodes;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Token {
@@ -38,14 +42,18 @@ pub struct Token {
     pub tokens: Option<TokenSeen>,
     /// The tokens that gossip uses in this tick.
     pub claim: TokenClaim,
+    /// `None` until a server has read them. It reads them only while it has a use for them.
+    pub nodes: Option<Arc<AgentNodes>>,
 }
 
 impl Feature for Token {
     const NAME: &str = "token";
+    const WRITES: &[Write] = step::WRITES;
     type Step = TokenStep;
 
     fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<TokenStep> {
-        Work::of(next_step(seen, settings))
+        let mark_nodes = workers::plan_marks(seen, settings).map(TokenStep::MarkNodes);
+        Work::of(next_step(seen, settings).into_iter().chain(mark_nodes))
     }
 
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
@@ -101,6 +109,8 @@ pub struct TokenChange {
     pub stage: Stage,
     pub members: BTreeSet<NodeId>,
     pub workers: BTreeSet<NodeId>,
+    /// See [`NextToken::list_trusted_ids`].
+    pub trusted_ids: Vec<String>,
     /// The machines that were off during an earlier change after a leak, and so got no token.
     pub left_out: BTreeSet<NodeId>,
     pub leaked: bool,
@@ -108,13 +118,15 @@ pub struct TokenChange {
 
 impl TokenChange {
     pub fn new(id: String, stage: Stage) -> Self {
-        let (members, workers, left_out) = Default::default();
-        Self { id, stage, members, workers, left_out, leaked: false }
+        let (members, workers, trusted_ids, left_out) = Default::default();
+        Self { id, stage, members, workers, trusted_ids, left_out, leaked: false }
     }
 
-    pub fn of(next: &NextToken, id: String) -> Self {
+    /// `id` gives a token's public id.
+    pub fn of(next: &NextToken, id: impl Fn(&Secret) -> String) -> Self {
         Self {
-            id,
+            id: id(&next.token),
+            trusted_ids: next.list_trusted_ids(id),
             stage: next.stage,
             members: next.members.clone(),
             workers: next.workers.clone(),
@@ -130,6 +142,8 @@ const RESTART_SPACING: Duration = Duration::from_secs(15);
 const MAX_MACHINES_AHEAD: usize = 9;
 /// How long after its start Muster may still take a running machine for one that is off.
 const LISTENING_PERIOD: Duration = Duration::from_secs(5);
+/// The same, if there may be more spares than can gossip. The others poll once a minute.
+const POLLING_PERIOD: Duration = Duration::from_secs(90);
 
 type TokenRule = fn(View<'_, Token>, &Settings, &TokenSeen) -> Option<TokenStep>;
 
@@ -140,12 +154,12 @@ const MEMBER_RULES: &[TokenRule] = &[
     unlist_removed,
     list_members,
     list_newcomers,
-    list_workers,
+    list_unmarked_workers,
     advance_stage,
     schedule_restart,
     ask_for_token,
 ];
-/// Until Muster has listened for [`LISTENING_PERIOD`], it makes no list and advances no stage.
+/// Until Muster has heard every running member, it makes no list and advances no stage.
 const STARTING_RULES: &[TokenRule] = &[accept_received, unlist_removed, schedule_restart, ask_for_token];
 const WORKER_RULES: &[TokenRule] = &[accept_received, ask_for_worker_token];
 
@@ -154,12 +168,18 @@ fn next_step(seen: View<'_, Token>, settings: &Settings) -> Option<TokenStep> {
     let own = seen.own.tokens.as_ref()?;
     let rules = if seen.own.claim.worker {
         WORKER_RULES
-    } else if seen.core.running_for() < LISTENING_PERIOD {
+    } else if may_have_unheard_members(seen) {
         STARTING_RULES
     } else {
         MEMBER_RULES
     };
     rules.iter().find_map(|rule| rule(seen, settings, own))
+}
+
+fn may_have_unheard_members(seen: View<'_, Token>) -> bool {
+    let spares = list_token_holders(seen).filter(|claim| claim.role != Role::Server).count();
+    let may_be_polled = is_server(seen.record) && spares >= MAX_GOSSIPING_SPARES;
+    seen.core.running_for() < if may_be_polled { POLLING_PERIOD } else { LISTENING_PERIOD }
 }
 
 /// Accepts a token from another machine, unless the local one is newer or at a later stage.
@@ -227,9 +247,8 @@ fn list_newcomers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Optio
     (is_server(seen.record) && !live.is_subset(&next.members)).then(|| TokenStep::List(&live | &next.members))
 }
 
-/// Lists the workers that get the new worker token. Every server adds those that it knows, because a server that
-/// has just restarted may not know them all.
-fn list_workers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+/// Adds the workers that no Node shows. One that is joining just now, for example, would be shut out otherwise.
+fn list_unmarked_workers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let next = own.next.as_ref().filter(|next| next.stage != Stage::Done && !next.leaked)?;
     let cluster = &seen.record.certificate.as_ref()?.cluster_id;
 
@@ -237,7 +256,10 @@ fn list_workers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<
     for (claim, is_live) in seen.claims() {
         let is_joining = is_live && claim.certificate.is_none();
         let is_our_worker = claim.token.worker && (claim.is_in_cluster(cluster) || is_joining);
-        if is_our_worker && !seen.peers.removed.contains(&claim.owner) {
+        if is_our_worker
+            && !seen.peers.removed.contains(&claim.owner)
+            && !workers::is_marked(seen, next, claim)
+        {
             workers.insert(claim.owner.clone());
         }
     }

@@ -246,6 +246,25 @@ fn a_muster_that_has_just_started_leaves_no_machine_out() {
 }
 
 #[test]
+fn a_server_that_has_just_started_also_waits_for_the_spares_that_only_poll() {
+    let lists_after = |seconds, spares: u8| {
+        let ours = settings(&[]);
+        let (mut seen, born) = healer(&ours);
+        for number in 4..4 + spares {
+            hears(&mut seen, Claim { role: Role::Agent, ..server(number, &born, &ours) }, &ours);
+        }
+        seen.now = seen.watch.muster_started_at + Duration::from_secs(seconds);
+        let next = Some(TokenChange::new(NEW.into(), Stage::Known));
+        facts_of::<Token>(&mut seen).tokens = Some(TokenSeen { next, ..TokenSeen::default() });
+        matches!(find_step(&decide(&seen, &ours)), Some(TokenStep::List(_)))
+    };
+
+    assert!(lists_after(5, 6));
+    assert!(!lists_after(89, 7));
+    assert!(lists_after(90, 7));
+}
+
+#[test]
 fn tokens_are_ordered_by_the_rotations_that_they_contain() {
     let rotate = |token: &Secret, seed| NextToken::new(successor::next(token, [seed; 32]).unwrap(), 0, false);
     let first = rotate(&Secret::new("0123456789abcdef".repeat(4)), 1);

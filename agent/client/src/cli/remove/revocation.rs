@@ -4,11 +4,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use muster_core::identity::WorkerMark;
 use muster_core::identity::removals::Removals;
 use muster_core::status::{Status, StatusPeer};
 use muster_core::types::NodeId;
 use muster_core::types::version::Version;
-use muster_kube::KubeError;
+use muster_kube::{KubeError, NodeInfo};
 use muster_sys::edge::clock;
 
 use crate::cli::cluster::Cluster;
@@ -44,6 +45,14 @@ impl Revocation {
             }
         };
         Self { name: name.to_owned(), identities }
+    }
+
+    /// Takes a worker's identity from its Node, if no server has heard the worker since Muster started.
+    pub fn or_worker_of(mut self, node: &NodeInfo) -> Self {
+        if self.identities.is_empty() {
+            self.identities.extend(WorkerMark::find(&node.annotations).map(|mark| mark.identity));
+        }
+        self
     }
 
     pub fn is_possible(&self) -> bool {

@@ -6,6 +6,7 @@ mod departures;
 mod joining;
 mod progress;
 mod terminated;
+pub(super) mod vanished;
 
 use std::collections::BTreeMap;
 

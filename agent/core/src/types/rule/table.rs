@@ -312,7 +312,7 @@ rules! {
             | "distributes it to every member. No machine encrypts with the new token until the others accept it"
             | "if it lasts, upgrade Muster on the machines that `muster why` shows, or switch them off";
         AccessNotUpdated "access-not-updated" Either [Alert]:
-            "a server cannot write the binding `muster-admins`, or cannot read or write the record of removed machines"
+            "a server cannot write the binding `muster-admins` or a worker's identity on its Node, or cannot read or write the record of removed machines"
             | "tries again. Until it succeeds, kubeconfigs from before a token rotation keep their permissions, and new ones have none"
             | "correct the error that `muster why` shows, such as an admission webhook. `kubectl` as root on a server needs no binding";
         KubeconfigsUnrecorded "kubeconfigs-unrecorded" Either [Alert]:

@@ -7,6 +7,7 @@ pub(super) mod instances;
 pub(super) mod leadership;
 pub(crate) mod leave_order;
 mod name_request;
+pub(super) mod pollers;
 mod protection;
 pub(super) mod survey;
 
@@ -67,6 +68,7 @@ impl RealWorld {
             drains: self.survey.read_drains(now),
             survey: self.survey.read(now),
             instances: self.instances.read(now),
+            vanished: self.pollers.get(now),
             restart: self.read_restarts(now, record),
             trial: Some(self.read_trial()),
             log_end: etcd.log_end,

@@ -11,6 +11,7 @@ use crate::lab::Lab;
 use crate::scenarios::address::floating;
 use crate::scenarios::context::Context;
 use crate::scenarios::healing::heal::role;
+use crate::scenarios::settings::revisions::wait_for;
 use crate::writer::Writer;
 
 fn add_worker(ctx: &mut Context, lab: &mut Lab, index: u8, token: &str) -> Result<Host> {
@@ -46,6 +47,57 @@ fn only_the_new_kubeconfig_has_rights(ctx: &Context, server: &Host, seconds: u64
         let rights = ["old.yaml", "new.yaml"].map(|file| has_rights(server, server, file).ok());
         Ok((rights == [Some(false), Some(true)]).then_some(()))
     })
+}
+
+pub(super) fn with_workers_off(ctx: &mut Context) -> Result<()> {
+    let mut lab = ctx.cluster().default_waits().up()?;
+    let server = lab.hosts[0].clone();
+    let worker_token = server.shell("muster token worker")?;
+    let worker = add_worker(ctx, &mut lab, 2, &worker_token)?;
+    let removed = add_worker(ctx, &mut lab, 3, &worker_token)?;
+    ctx.formed(&lab, &lab.hosts, 1, 120)?;
+    let old_password = read_agent_password(&server)?;
+
+    for host in [&worker, &removed] {
+        host.power_cut()?;
+    }
+    for host in [&worker, &removed] {
+        wait_for(
+            ctx,
+            &server,
+            &format!("kubectl get node {} -o json | grep NodeStatusUnknown", host.name),
+            120,
+        )?;
+    }
+    let are_missed = ctx.until("the server misses the workers whose Nodes are not Ready", 10, || {
+        Ok(server.status().filter(|status| status.peers.iter().all(|peer| !peer.live)))
+    });
+    ctx.fact("dead_workers_are_missed", are_missed.is_ok());
+
+    server.shell("systemctl restart muster")?;
+    wait_for(ctx, &server, "muster health --ready", 60)?;
+    let removal = server.inside(&["muster", "remove", &removed.name, "--yes"], ctx.limit(120))?;
+    let said = format!("{}{}", removal.stdout, removal.stderr);
+    ensure!(removal.success(), "{said}");
+    let done = server.inside(&["muster", "token", "rotate", "--wait"], ctx.limit(300))?;
+    ensure!(done.success(), "{}", done.stderr);
+    let new_password = read_agent_password(&server)?;
+    ensure!(new_password != old_password, "k3s's passwords have not changed");
+
+    removed.start()?;
+    worker.start()?;
+    ctx.until("the worker has k3s's new password", 90, || {
+        Ok(read_agent_password(&worker).ok().filter(|password| *password == new_password))
+    })?;
+    ctx.formed(&lab, &[server, worker], 1, 120)?;
+
+    ctx.says(&removed, "token-retired", 60)?;
+    ctx.throughout(6, || {
+        ensure!(read_agent_password(&removed)? == old_password, "the removed worker has the new token");
+        Ok(())
+    })?;
+    ensure!(said.contains("is revoked:"), "{said}");
+    are_missed.map(drop)
 }
 
 pub(super) fn by_default(ctx: &mut Context) -> Result<()> {

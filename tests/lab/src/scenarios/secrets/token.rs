@@ -27,6 +27,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         super::lockout::by_default,
     ),
     Scenario::new(
+        "token-worker-off",
+        "two workers are off while Muster restarts and the token is rotated: neither counts as Ready, one returns by itself, and the one that was removed gets nothing",
+        super::lockout::with_workers_off,
+    ).long(),
+    Scenario::new(
         "token-three-servers",
         "muster token rotate --wait on three servers while a client writes: the API stays up, and none accepts the old passwords afterwards",
         super::lockout::on_three_servers,
