@@ -65,7 +65,11 @@ impl One<'_> {
             self.world.change_passwords(number, step)
         } else if let Some(step) = step.get::<TokenStep>() {
             self.world.change_token(number, step.clone());
-            if matches!(step, TokenStep::Ask(_)) { Outcome::Done } else { Outcome::Begun }
+            if matches!(step, TokenStep::Ask(_) | TokenStep::MarkNodes(_)) {
+                Outcome::Done
+            } else {
+                Outcome::Begun
+            }
         } else if let Some(step) = step.get() {
             self.perform_muster_step(step)
         } else {

@@ -13,6 +13,7 @@ use muster_core::gossip::{Claim, OwnClaimEcho, Peer, PeerView};
 use muster_core::types::Instant;
 
 use crate::liar::may_hear_lies;
+use crate::polling::Polls;
 use crate::world::World;
 
 /// A claim as it was published.
@@ -55,6 +56,7 @@ pub struct Ears {
     round: Instant,
     /// The extra rounds that are allowed before the interval ends.
     pub rounds: u32,
+    pub polls: Polls,
 }
 
 /// A datagram in flight.
@@ -128,6 +130,7 @@ impl World {
         ears.next = ears.round;
         ears.rounds = ears.rounds.min(BURST - ROUNDS_PER_INTERVAL) + ROUNDS_PER_INTERVAL;
         self.detect(number);
+        self.expire_pollers(number);
         self.tell_some(number);
     }
 
@@ -140,11 +143,14 @@ impl World {
     }
 
     fn tell_some(&mut self, number: u8) {
+        if self.is_worker(number) {
+            return self.poll(number);
+        }
         let others = self.machines.len() as u64;
         let first = self.dice.below(others);
         for step in 0..others.min(FANOUT + 1) {
             let to = ((first + step) % others) as u8 + 1;
-            if to != number && self.machine(to).agent && self.send(number, to) {
+            if to != number && self.machine(to).agent && !self.is_worker(to) && self.send(number, to) {
                 self.send(to, number);
             }
         }
@@ -156,7 +162,7 @@ impl World {
         if !self.hears(from, to) || (weather.loss > 0 && self.dice.chance(weather.loss)) {
             return false;
         }
-        if self.overlap.is_some() && !self.opens(from, to) {
+        if self.plays_tokens() && !self.opens(from, to) {
             return false;
         }
         let late = weather.delay > 0 && self.dice.chance(weather.delay);
@@ -311,6 +317,7 @@ impl Ears {
         self.heard.clear();
         self.view = Arc::default();
         self.said.clear();
+        self.polls = Polls::default();
         self.next = now;
         self.round = now;
         self.rounds = BURST;

@@ -131,6 +131,7 @@ impl One<'_> {
             }
             self.world.observe_settings(number, seen);
         }
+        self.world.observe_workers(number, seen);
         #[cfg(test)]
         self.world.observe_revisions(number, seen);
     }

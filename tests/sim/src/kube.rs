@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_core::decide::heal::{NodeSeen, Order, VolumeState};
+use muster_core::identity::WorkerMark;
 use muster_core::k3s::lease::LeaseSeen;
 use muster_core::types::{Instance, Instant, Known, NodeReady};
 
@@ -49,6 +50,7 @@ pub struct Node {
     pub kubelet: u64,
     /// The identity that Muster wrote on it.
     pub identity: Option<String>,
+    pub worker: Option<WorkerMark>,
     pub instance: Option<Instance>,
     pub order: Option<Order>,
     /// The keys for Secrets that its server shows.
@@ -251,6 +253,7 @@ impl World {
             password: None,
             kubelet: password,
             identity: None,
+            worker: None,
             instance: None,
             order: None,
             keys: None,

@@ -41,6 +41,7 @@ mod outage;
 mod overlap;
 mod passwords;
 mod person;
+mod polling;
 mod power;
 mod recovery;
 mod release;

@@ -26,6 +26,8 @@ pub const OWN_KEY: u32 = 200 * STEPS;
 #[derive(Debug, Default)]
 pub struct Maintenance {
     pub needs_reboot: bool,
+    /// Whether it has only the worker token, and so polls instead of gossiping.
+    pub is_worker: bool,
     pub passwords: crate::passwords::Passwords,
     pub settings: crate::settings::SettingsFiles,
     #[cfg(test)]

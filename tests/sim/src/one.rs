@@ -243,6 +243,7 @@ impl Door for One<'_> {
             self.world.steer_address(self.number, seen);
             self.world.run_cloud_tasks(self.number, seen);
         }
+        self.world.serve_workers(self.number, seen);
         self.world.choose_password(self.number, seen);
         self.world.save_settings(self.number);
     }

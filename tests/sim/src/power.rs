@@ -69,7 +69,7 @@ impl World {
         machine.maintenance.settings.restart_agent();
         #[cfg(test)]
         machine.maintenance.load_revision();
-        if self.overlap.is_some() {
+        if self.plays_tokens() {
             self.load_token(number);
         }
         self.durable(number);

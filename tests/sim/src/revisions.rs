@@ -172,13 +172,22 @@ impl World {
         seen.features.get_mut::<ClusterSettings>().revision = keeper.seen(None);
     }
 
-    fn submit_revision(&mut self, server: u8, copy: Revisions) {
+    /// Asks a server to propose a first change, which sets `key`.
+    pub fn propose_revision(&mut self, server: u8, key: &str) -> Revisions {
+        let ca = self.machine(server).record.certificate.as_ref().unwrap().ca_hash.clone();
+        let after = Revision { values: [(key.to_owned(), true.into())].into(), ..Revision::default() };
+        let proposal = Revisions::propose(None, &ca, "a server", after, 0).unwrap();
+        self.revisions(server).request = Some(proposal.clone());
+        proposal
+    }
+
+    pub fn submit_revision(&mut self, server: u8, copy: Revisions) {
         let command = Command { submitted: copy.clone(), receipt: None, changed_at: self.now };
         self.revisions(server).command = Some(command);
         self.revisions(server).request = Some(copy);
     }
 
-    fn find_final_state(&self, server: u8) -> Option<&State> {
+    pub fn find_final_state(&self, server: u8) -> Option<&State> {
         let receipt = files(&self.machines[usize::from(server) - 1]).command.as_ref()?.receipt.as_ref()?;
         receipt.state.is_final().then_some(&receipt.state)
     }
@@ -207,7 +216,9 @@ impl World {
         assert!(names_blocker || now <= command.changed_at + STEP_LIMIT, "it stands still: {receipt:?}");
 
         let wanted = command.submitted.after.number;
-        let all_have_it = self.machines.iter().all(|machine| files(machine).disk.placed == wanted);
+        // A worker that was off fetches the change when it returns.
+        let mut members = self.machines.iter().filter(|machine| !machine.maintenance.is_worker);
+        let all_have_it = members.all(|machine| files(machine).disk.placed == wanted);
         assert!(all_have_it || receipt.state != State::Done, "it is done too early: {receipt:?}");
     }
 
@@ -217,7 +228,7 @@ impl World {
     }
 
     /// Waits until every machine has applied a copy at this stage, or fails the test.
-    fn wait_for_stage(&mut self, number: u64, stage: Stage, what: &str) {
+    pub fn wait_for_stage(&mut self, number: u64, stage: Stage, what: &str) {
         let has_it = |machine: &Machine| {
             let claim = &files(machine).keeper.claim;
             machine.agent
@@ -257,10 +268,7 @@ fn play(key: &str, crash: Option<(u8, usize, Crash)>) -> Vec<usize> {
     until(&mut world, FORMATION_TIMEOUT, |_| {}, is_formed).unwrap();
 
     let server = world.voters()[0];
-    let ca = world.machine(server).record.certificate.as_ref().unwrap().ca_hash.clone();
-    let after = Revision { values: [(key.to_owned(), true.into())].into(), ..Revision::default() };
-    let proposal = Revisions::propose(None, &ca, "a server", after, 0).unwrap();
-    world.revisions(server).request = Some(proposal.clone());
+    let proposal = world.propose_revision(server, key);
     world.wait_for_stage(1, Stage::Proposed, &what);
     world.submit_revision(server, proposal.begin(Vec::new(), 0));
     let is_good = key == "good";

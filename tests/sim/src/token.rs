@@ -1,4 +1,6 @@
 //! A change of the cluster's token: one machine's file, the handover, and which machines can read each other.
+//!
+//! A worker holds a cluster token here. It stands for the worker token, which every rotation therefore changes.
 
 use std::sync::Arc;
 
@@ -31,7 +33,7 @@ fn id(token: &Secret) -> String {
 }
 
 fn public(next: &NextToken) -> TokenChange {
-    TokenChange::of(next, id(&next.token))
+    TokenChange::of(next, id)
 }
 
 impl Tokens {
@@ -41,6 +43,11 @@ impl Tokens {
 }
 
 impl World {
+    /// Whether the machines of this history may have different tokens.
+    pub fn plays_tokens(&self) -> bool {
+        self.overlap.is_some() || self.workers.is_some()
+    }
+
     fn tokens(&self, number: u8) -> &Tokens {
         &self.machines[usize::from(number) - 1].maintenance.tokens
     }
@@ -63,7 +70,8 @@ impl World {
         own.tokens.began = id(&token);
         if own.tokens.next.is_none() {
             own.tokens.change = None;
-            own.tokens.claim = TokenClaim { uses: Some(id(&token)), ..TokenClaim::default() };
+            own.tokens.claim =
+                TokenClaim { uses: Some(id(&token)), worker: own.is_worker, ..TokenClaim::default() };
             own.tokens.also_accepts = None;
         }
         Arc::make_mut(&mut self.settings[usize::from(number) - 1]).token = GroupToken::Cluster(token);
@@ -88,7 +96,11 @@ impl World {
             true => successor::next_with_passwords(&old, random)?,
             false => successor::next(&old, random)?,
         };
-        self.save_token(number, NextToken::new(token.clone(), 0, false));
+        let mut next = NextToken::new(token.clone(), 0, false);
+        if let Some(earlier) = &self.tokens(number).next {
+            next.inherit(earlier, &Default::default(), id);
+        }
+        self.save_token(number, next);
         Some(token)
     }
 
@@ -132,7 +144,7 @@ impl World {
     }
 
     pub fn change_token(&mut self, number: u8, step: TokenStep) {
-        let now = self.now;
+        let (now, is_worker) = (self.now, self.is_worker(number));
         let own = &mut self.machine(number).maintenance.tokens;
         let next = match step {
             TokenStep::Ask(servers) => {
@@ -143,6 +155,14 @@ impl World {
             }
             TokenStep::RestartAfter(wait) => {
                 own.restarts = Some(now + wait);
+                None
+            }
+            TokenStep::MarkNodes(markings) => return self.mark_workers(number, markings),
+            TokenStep::Accept if is_worker => {
+                let Some(received) = own.received.take() else { return };
+                own.restarts = Some(now);
+                Arc::make_mut(&mut self.settings[usize::from(number) - 1]).token =
+                    GroupToken::Cluster(received.token);
                 None
             }
             TokenStep::Accept => own.received.take(),
@@ -162,8 +182,11 @@ impl World {
         let [theirs, own] =
             [server, asker].map(|machine| &self.identities[usize::from(machine.disk.identity)]);
         let next = server.maintenance.tokens.next.as_ref()?;
-        let is_given =
-            next.members.contains(own) && token::list_trusted_senders(&asker.record).contains(theirs);
+        let is_recipient = match self.is_worker(number) {
+            true => next.is_for_workers() && server.ears.polls.recipients.contains(own),
+            false => next.members.contains(own),
+        };
+        let is_given = is_recipient && token::list_trusted_senders(&asker.record).contains(theirs);
         (is_given && next.supersedes(&self.first_token(number))).then(|| next.clone())
     }
 
@@ -173,6 +196,18 @@ impl World {
         if self.machine(number).maintenance.tokens.restarts.take_if(|at| *at <= now).is_some() {
             self.stop(number, Crash::Agent);
         }
+    }
+
+    /// Whether a server reads a worker's poll. It derives the workers' key only when Muster starts, and tells a worker
+    /// with an older key that its token is retired.
+    pub fn opens_poll(&mut self, worker: u8, server: u8) -> bool {
+        if self.tokens(worker).began == self.tokens(server).began {
+            return true;
+        }
+        if successor::is_older(&self.first_token(worker), &self.first_token(server)) {
+            Arc::make_mut(&mut self.machine(worker).ears.view).is_token_retired = true;
+        }
+        false
     }
 
     /// Whether a machine gets another one's claims. They come in an exchange, so each must read the other. A

@@ -85,6 +85,8 @@ pub struct World {
     pub releases: Option<crate::release::Releases>,
     /// The state for two procedures at once.
     pub overlap: Option<crate::overlap::Overlap>,
+    /// How the servers know workers; `None` in histories without any.
+    pub workers: Option<crate::polling::KnownFrom>,
     /// A store with a backup of a lost cluster.
     pub store: Option<crate::store::Store>,
     pub cloud: Option<crate::cloud::Cloud>,
@@ -131,6 +133,7 @@ impl World {
             recovers: None,
             releases: None,
             overlap: None,
+            workers: None,
             store: None,
             cloud: None,
             liar: None,
