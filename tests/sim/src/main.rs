@@ -33,6 +33,7 @@ mod kube;
 mod large;
 mod liar;
 mod losses;
+mod lost_reboot;
 mod machine;
 mod maintenance;
 mod one;

@@ -486,6 +486,7 @@ impl Door for One<'_> {
         }
         self.world.check_repair_receipt(self.number, seen, report);
         self.world.check_receipts(self.number, seen, report);
+        self.world.check_lost_reboot(self.number, seen, &report.plan.why);
     }
 
     async fn wait(&mut self, _timeout: Duration) {}

@@ -411,6 +411,9 @@ pub fn run(script: Script) -> History {
             (heals.begun, heals.crash_at) = (true, script.calm.flatten());
         }
         world.begin(way);
+        if way == Way::Reboots && script.seed % 16 >= 8 {
+            world.lose_in_reboot(1 + (script.seed / 16 % 5) as u8)?;
+        }
         let is_calm = script.seed % 32 >= 24;
         if !is_calm {
             world.upset(&mut dice);

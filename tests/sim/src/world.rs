@@ -87,6 +87,7 @@ pub struct World {
     pub overlap: Option<crate::overlap::Overlap>,
     /// How the servers know workers; `None` in histories without any.
     pub workers: Option<crate::polling::KnownFrom>,
+    pub lost_reboot: Option<crate::lost_reboot::LostReboot>,
     /// A store with a backup of a lost cluster.
     pub store: Option<crate::store::Store>,
     pub cloud: Option<crate::cloud::Cloud>,
@@ -134,6 +135,7 @@ impl World {
             releases: None,
             overlap: None,
             workers: None,
+            lost_reboot: None,
             store: None,
             cloud: None,
             liar: None,
