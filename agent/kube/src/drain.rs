@@ -1,4 +1,9 @@
-//! Drains a Node: cordons it and evicts its pods. Before a reboot, the evictions are first tried as dry runs.
+//! Drains a Node as `kubectl drain` does: cordons it, evicts its pods, and retries the refused evictions.
+//!
+//! A reboot can be postponed, so between the cordon and the evictions it waits until the drain can succeed. A drain
+//! that gives up leaves its cordon behind. The server that does the healing lifts it, as it does after a crash.
+
+mod operators;
 
 use std::time::Duration;
 
@@ -9,17 +14,54 @@ use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use self::operators::Operated;
 use super::objects::node::Node;
 use super::objects::{List, Refusal, pod};
 use super::{KubeApi, KubeError, KubeReader, message, says_not_found};
 
-const MAX_POD_LIST_BYTES: usize = 16 * 1024 * 1024;
+const MAX_LIST_BYTES: usize = 16 * 1024 * 1024;
 pub const REFUSES_TO_EVICT: &str = "Kubernetes refuses to evict";
+/// How the API server begins its message when a budget or a webhook refuses an eviction.
+const DELIBERATE_REFUSALS: [&str; 2] = ["The disruption budget", "admission webhook"];
+/// How often a drain may use up its timeout while pods still move. It is limited because healing waits meanwhile.
+const MAX_ROUNDS: usize = 5;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between dry runs. It is longer, because each round makes a request for every pod of the machine.
 const DRY_RUN_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a kubelet may take to free a pod's volumes after its grace period. A pod that stays longer is stuck.
 const TEARDOWN_SECONDS: i64 = 30;
+
+/// Why a Node is drained.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Drain {
+    /// A reboot that is postponed if a pod cannot move.
+    Reboot,
+    /// A reboot that happens after the timeout in any case.
+    ForcedReboot,
+    /// The machine leaves the cluster, unless an eviction is refused.
+    Leave,
+    /// The machine leaves the cluster in any case, for example because it is being terminated.
+    ForcedLeave {
+        /// The pods that use these PersistentVolumeClaims stay.
+        protected_claims: Vec<String>,
+    },
+}
+
+impl Drain {
+    /// Nothing recreates a pod without a controller, so it is evicted only if the machine leaves the cluster.
+    fn moves(&self, pod: &Pod) -> bool {
+        pod.controlled || matches!(self, Self::Leave | Self::ForcedLeave { .. })
+    }
+
+    fn protects(&self, pod: &Pod) -> bool {
+        let Self::ForcedLeave { protected_claims } = self else { return false };
+        pod.claims.iter().any(|claim| protected_claims.contains(claim))
+    }
+
+    fn stops_at_refusals(&self) -> bool {
+        matches!(self, Self::Reboot | Self::Leave)
+    }
+}
 
 /// A pod that must be moved away.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,6 +80,7 @@ pub struct Pod {
     grace_ends_at: Option<String>,
     /// Why its last eviction was not granted.
     refusal: Option<String>,
+    operated: Option<Operated>,
 }
 
 /// A text such as `ns/web and 2 more`. `None` without pods.
@@ -81,25 +124,52 @@ enum EvictionMode {
     Real,
 }
 
-trait Evictions {
-    /// The pods on a machine that can be moved: not those of DaemonSets, not those that the kubelet itself runs
-    /// from files, and not those that have ended.
-    async fn movable_pods(&self, node: &str) -> Result<Vec<Pod>, KubeError>;
+/// The requests of a drain.
+trait DrainedNode {
+    async fn cordon(&self) -> Result<(), KubeError>;
+    /// The pods that can be moved: not those of DaemonSets, not those that the kubelet itself runs from files, and not
+    /// those that have ended.
+    async fn movable_pods(&self) -> Result<Vec<Pod>, KubeError>;
     /// Evicts a pod. Succeeds if the pod is now terminating or gone, or if a dry run says that it would be.
     async fn evict(&self, pod: &Pod, mode: EvictionMode) -> Result<(), String>;
+    /// A volume for whose last replica the Longhorn in this namespace will refuse the drain.
+    async fn find_last_longhorn_replica(&self, namespace: &str) -> Result<Option<String>, KubeError>;
 }
 
 impl KubeReader<'_> {
     pub(crate) async fn list_pods_on(&self, node: &str) -> Result<Vec<pod::Pod>, KubeError> {
         let path = format!("/api/v1/pods?fieldSelector={}", url_encoded(&format!("spec.nodeName={node}")));
-        let pods: List<_> = self.read(&path, MAX_POD_LIST_BYTES, &format!("the pods of node {node}")).await?;
+        let pods: List<_> = self.read(&path, MAX_LIST_BYTES, &format!("the pods of node {node}")).await?;
         Ok(pods.items)
     }
 }
 
-impl Evictions for KubeApi<'_> {
-    async fn movable_pods(&self, node: &str) -> Result<Vec<Pod>, KubeError> {
-        Ok(movable(&self.list_pods_on(node).await?))
+impl KubeApi<'_> {
+    /// Drains a Node, and returns the pods that remain. `timeout` limits each wait for pods that do not move.
+    pub async fn drain(
+        &self,
+        name: &str,
+        uid: &str,
+        kind: &Drain,
+        timeout: Duration,
+    ) -> Result<Vec<Pod>, KubeError> {
+        drain(&ApiNode { api: self, name, uid }, kind, timeout).await
+    }
+}
+
+struct ApiNode<'a> {
+    api: &'a KubeApi<'a>,
+    name: &'a str,
+    uid: &'a str,
+}
+
+impl DrainedNode for ApiNode<'_> {
+    async fn cordon(&self) -> Result<(), KubeError> {
+        self.api.edit_node(self.name, self.uid, build_cordon_patch).await
+    }
+
+    async fn movable_pods(&self) -> Result<Vec<Pod>, KubeError> {
+        Ok(movable(&self.api.list_pods_on(self.name).await?))
     }
 
     async fn evict(&self, pod: &Pod, mode: EvictionMode) -> Result<(), String> {
@@ -110,7 +180,8 @@ impl Evictions for KubeApi<'_> {
             "metadata": { "name": pod.name, "namespace": pod.namespace },
             "deleteOptions": { "preconditions": { "uid": pod.uid } },
         });
-        let answer = self.write(WriteMode::Create, &path, body.to_string().into_bytes(), 256 * 1024).await;
+        let answer =
+            self.api.write(WriteMode::Create, &path, body.to_string().into_bytes(), 256 * 1024).await;
         let answer = answer.map_err(|error| chain(&error))?;
         let is_gone = answer.status == 404 && says_not_found(&answer.body);
         if matches!(answer.status, 200..=202) || is_gone {
@@ -119,53 +190,58 @@ impl Evictions for KubeApi<'_> {
         // Prefer the first cause to the message, because only the cause names the disruption budget.
         Err(Refusal::parse(&answer.body).first_cause().map_or_else(|| message(&answer), brief))
     }
+
+    async fn find_last_longhorn_replica(&self, namespace: &str) -> Result<Option<String>, KubeError> {
+        self.api.find_last_longhorn_replica(namespace, self.name).await
+    }
 }
 
-impl KubeApi<'_> {
-    /// Drains a Node for a reboot, and returns the pods that remain. If a pod would be lost (it has no controller), or
-    /// Kubernetes would refuse its eviction, nothing is cordoned or evicted.
-    pub async fn drain_unless_lost(
-        &self,
-        node: &str,
-        uid: &str,
-        timeout: Duration,
-    ) -> Result<Vec<Pod>, KubeError> {
-        let pods = dry_run_all(self, node, timeout).await?;
+async fn drain(node: &impl DrainedNode, kind: &Drain, timeout: Duration) -> Result<Vec<Pod>, KubeError> {
+    if *kind == Drain::Reboot {
+        let pods = prepare_reboot(node, timeout).await?;
         if find_reboot_blocker(&pods).is_some() {
             return Ok(pods);
         }
-        self.drain(node, uid, /* leaves_cluster: */ false, /* protected_claims: */ &[], timeout).await
+    } else {
+        node.cordon().await?;
     }
 
-    /// Cordons a Node and evicts its pods, for at most `timeout`. Returns the pods that remain.
-    /// Nothing recreates a pod without a controller, so it is evicted only if the machine `leaves_cluster`.
-    /// Pods that use a PersistentVolumeClaim in `protected_claims` stay.
-    pub async fn drain(
-        &self,
-        node: &str,
-        uid: &str,
-        leaves_cluster: bool,
-        protected_claims: &[String],
-        timeout: Duration,
-    ) -> Result<Vec<Pod>, KubeError> {
-        self.edit_node(node, uid, build_cordon_patch).await?;
-        evict_all(self, node, leaves_cluster, protected_claims, timeout).await
+    // Later pods are ignored: a cordon does not stop a pod that names its node or tolerates every taint, so the
+    // evictions would never end.
+    let mut remaining = node.movable_pods().await?;
+    for _ in 0..MAX_ROUNDS {
+        let count_before = remaining.len();
+        evict_all(node, &mut remaining, kind, timeout).await;
+
+        // A budget may give way only once other pods are gone or ready elsewhere, so progress earns more time.
+        let has_advanced = remaining.len() < count_before;
+        if !(has_advanced && kind.stops_at_refusals() && refused_evictions(&remaining).is_some()) {
+            break;
+        }
     }
+    Ok(remaining)
 }
 
-/// Repeats dry runs until Kubernetes would grant every eviction, or until `timeout`. Returns the pods with their
-/// last refusals. Without this, each reboot that a disruption budget blocks would still evict all the other pods.
-async fn dry_run_all(api: &impl Evictions, node: &str, timeout: Duration) -> Result<Vec<Pod>, KubeError> {
+/// Cordons the Node, and waits until every eviction would be granted, or until `timeout`. Returns the pods with the
+/// refusals that block the reboot. Without this wait, each attempt at a blocked reboot would evict all the other pods.
+async fn prepare_reboot(node: &impl DrainedNode, timeout: Duration) -> Result<Vec<Pod>, KubeError> {
     let deadline = Instant::now() + timeout;
+    let mut is_cordoned = false;
     loop {
-        let mut pods = api.movable_pods(node).await?;
-        // No eviction was tried yet, so this finds only a pod without a controller. Waiting would not help.
+        let mut pods = node.movable_pods().await?;
+        // No eviction was tried yet, so this finds only a pod without a controller. A cordon would not help.
         if find_reboot_blocker(&pods).is_some() {
             return Ok(pods);
         }
-        for pod in pods.iter_mut().filter(|pod| !pod.terminating) {
-            pod.refusal = api.evict(pod, EvictionMode::DryRun).await.err();
+        if !is_cordoned {
+            node.cordon().await?;
+            is_cordoned = true;
         }
+
+        for pod in pods.iter_mut().filter(|pod| !pod.terminating) {
+            pod.refusal = predict_refusal(node, pod).await;
+        }
+        operators::evict_awaited_replicas(node, &pods).await;
         if find_reboot_blocker(&pods).is_none() || Instant::now() >= deadline {
             return Ok(pods);
         }
@@ -173,29 +249,34 @@ async fn dry_run_all(api: &impl Evictions, node: &str, timeout: Duration) -> Res
     }
 }
 
-/// Evicts the pods that are on the Node at the start, and returns those that remain. Later pods are ignored: a
-/// cordon does not stop a pod that names its node or tolerates every taint, so the evictions would never end.
-async fn evict_all(
-    api: &impl Evictions,
-    node: &str,
-    leaves_cluster: bool,
-    protected_claims: &[String],
-    timeout: Duration,
-) -> Result<Vec<Pod>, KubeError> {
+/// Why a drain would fail to evict this pod.
+async fn predict_refusal(node: &impl DrainedNode, pod: &Pod) -> Option<String> {
+    let refusal = node.evict(pod, EvictionMode::DryRun).await.err()?;
+    // After a passing error, a real eviction would succeed, although another pod may block the reboot.
+    if !DELIBERATE_REFUSALS.iter().any(|start| refusal.starts_with(start)) {
+        return Some(refusal);
+    }
+    if pod.operated == Some(Operated::LonghornInstanceManager) {
+        return operators::predict_longhorn_refusal(node, pod).await;
+    }
+    // Some operators, such as KubeVirt and Strimzi, move a pod themselves when they have refused its real eviction.
+    node.evict(pod, EvictionMode::Real).await.err()
+}
+
+/// Evicts these pods for at most `timeout`, and keeps those that remain.
+async fn evict_all(node: &impl DrainedNode, remaining: &mut Vec<Pod>, kind: &Drain, timeout: Duration) {
     let deadline = Instant::now() + timeout;
-    let should_move = |pod: &Pod| pod.controlled || leaves_cluster;
-    let mut remaining = api.movable_pods(node).await?;
-    while remaining.iter().any(should_move) {
-        for pod in remaining.iter_mut().filter(|pod| should_move(pod) && !pod.terminating) {
-            pod.refusal = if pod.claims.iter().any(|claim| protected_claims.contains(claim)) {
+    while remaining.iter().any(|pod| kind.moves(pod)) {
+        for pod in remaining.iter_mut().filter(|pod| kind.moves(pod) && !pod.terminating) {
+            pod.refusal = if kind.protects(pod) {
                 Some("its volume is on this machine's own disk".to_owned())
             } else {
-                api.evict(pod, EvictionMode::Real).await.err()
+                node.evict(pod, EvictionMode::Real).await.err()
             };
             pod.terminating = pod.refusal.is_none();
         }
         sleep(RETRY_INTERVAL).await;
-        match api.movable_pods(node).await {
+        match node.movable_pods().await {
             // Drop the pods that are gone, and learn when the grace periods of the terminating pods end.
             Ok(listed) => remaining.retain_mut(|pod| {
                 let Some(current) = listed.iter().find(|other| other.uid == pod.uid) else { return false };
@@ -210,7 +291,6 @@ async fn evict_all(
             break;
         }
     }
-    Ok(remaining)
 }
 
 /// The patch that cordons a Node. Its label records who cordoned it first, so that an operator's cordon can stay.
@@ -234,6 +314,7 @@ fn movable(pods: &[pod::Pod]) -> Vec<Pod> {
             name: pod.metadata.name.clone(),
             uid: pod.metadata.uid.clone(),
             refusal: None,
+            operated: Operated::recognize(&pod.metadata),
             controlled: pod.metadata.has_controller(),
             terminating: pod.metadata.is_deleted(),
             claims: pod.list_claims().map(|name| format!("{}/{name}", pod.metadata.namespace)).collect(),
@@ -243,162 +324,4 @@ fn movable(pods: &[pod::Pod]) -> Vec<Pod> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::cell::RefCell;
-
-    use super::*;
-    use crate::objects::testing::stored;
-
-    #[test]
-    fn pods_of_daemon_sets_files_and_the_past_stay() {
-        let pod = |name: &str, more: Value| {
-            let mut pod =
-                json!({"metadata": {"name": name, "namespace": "n"}, "status": {"phase": "Running"}});
-            for (key, value) in more.as_object().into_iter().flatten() {
-                pod["metadata"][key] = value.clone();
-            }
-            pod
-        };
-        let mut done = pod("done", json!({}));
-        done["status"]["phase"] = json!("Succeeded");
-        let list = [
-            pod("web", json!({"ownerReferences": [{"kind": "ReplicaSet", "name": "a", "controller": true}]})),
-            pod("bare", json!({})),
-            pod("daemon", json!({"ownerReferences": [{"kind": "DaemonSet", "name": "a"}]})),
-            pod("file", json!({"annotations": {"kubernetes.io/config.mirror": "x"}})),
-            done,
-        ]
-        .map(stored);
-        let names: Vec<String> = movable(&list).into_iter().map(|pod| pod.name).collect();
-        assert_eq!(names, ["web", "bare"]);
-        let stays = |pod: &Pod| !pod.controlled;
-        let list = movable(&list);
-        assert_eq!(list.iter().filter(|pod| stays(pod)).count(), 1, "an eviction would delete it for good");
-    }
-
-    #[test]
-    fn an_evicted_pod_counts_until_its_kubelet_lets_go_of_it() {
-        let count = |grace: u32| {
-            let meta =
-                json!({ "deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": grace });
-            let list = [stored(json!({ "metadata": meta, "status": { "phase": "Failed" } }))];
-            movable(&list).len()
-        };
-        assert_eq!((count(30), count(0)), (1, 0));
-    }
-
-    #[test]
-    fn an_evicted_pod_is_awaited_for_its_grace_period_and_no_longer() {
-        let meta = json!({ "namespace": "n", "name": "db", "deletionTimestamp": "1970-01-01T00:10:00Z" });
-        let remaining = movable(&[stored(json!({ "metadata": meta }))]);
-
-        assert_eq!(stopping_pods(&remaining, 620).unwrap(), "the grace period of the pod n/db is not over");
-        assert_eq!(stopping_pods(&remaining, 640), None);
-    }
-
-    fn pod(name: &str, controlled: bool) -> Pod {
-        Pod {
-            namespace: "n".into(),
-            name: name.into(),
-            uid: name.into(),
-            controlled,
-            terminating: false,
-            claims: Vec::new(),
-            grace_ends_at: None,
-            refusal: None,
-        }
-    }
-
-    /// A machine on which `pinned` returns at once under its name, `slow` never stops, and a budget protects the
-    /// pods whose names begin with `db`.
-    #[derive(Default)]
-    struct Machine {
-        pods: RefCell<Vec<Pod>>,
-        evicted: RefCell<Vec<String>>,
-    }
-
-    impl Evictions for Machine {
-        async fn movable_pods(&self, _: &str) -> Result<Vec<Pod>, KubeError> {
-            Ok(self.pods.borrow().clone())
-        }
-
-        async fn evict(&self, pod: &Pod, mode: EvictionMode) -> Result<(), String> {
-            let is_dry_run = mode == EvictionMode::DryRun;
-            if pod.name.starts_with("db") {
-                return Err("the budget db needs 2 pods".to_owned());
-            }
-            if is_dry_run {
-                return Ok(());
-            }
-            self.evicted.borrow_mut().push(pod.uid.clone());
-            self.pods.borrow_mut().retain_mut(|one| match &*one.name {
-                _ if one.uid != pod.uid => true,
-                "pinned" => {
-                    one.uid.push('+');
-                    true
-                }
-                name => name == "slow",
-            });
-            Ok(())
-        }
-    }
-
-    /// Why the reboot is held, and the uids of the evicted pods.
-    async fn drained(pods: &[Pod]) -> (Option<String>, Vec<String>) {
-        let machine = Machine { pods: RefCell::new(pods.to_vec()), ..Machine::default() };
-        let remaining = evict_all(&machine, "node4", false, &[], Duration::from_secs(60)).await.unwrap();
-        (find_reboot_blocker(&remaining), machine.evicted.into_inner())
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_pod_that_returns_or_is_slow_is_evicted_once_and_holds_no_reboot() {
-        let (held, evicted) = drained(&["web", "pinned", "slow"].map(|name| pod(name, true))).await;
-        assert_eq!((held, evicted.join(" ")), (None, "web pinned slow".to_owned()));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_drain_waits_for_a_slow_pod_until_its_time_is_over() {
-        let began = Instant::now();
-        drained(&[pod("slow", true)]).await;
-        assert_eq!(began.elapsed(), Duration::from_secs(60));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_refused_eviction_or_a_pod_without_a_controller_holds_a_reboot() {
-        let (held, _) = drained(&["web", "db-0", "db-1"].map(|name| pod(name, true))).await;
-        assert_eq!(
-            held.unwrap(),
-            "Kubernetes refuses to evict the pod n/db-0 and 1 more (the budget db needs 2 pods)"
-        );
-        let (held, evicted) = drained(&[pod("bare", false)]).await;
-        assert_eq!((&*held.unwrap(), evicted.len()), ("no controller would start the pod n/bare again", 0));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_reboot_that_one_pod_would_hold_is_known_before_any_eviction() {
-        for (other, is_held) in
-            [(pod("db-0", true), true), (pod("bare", false), true), (pod("web", true), false)]
-        {
-            let machine =
-                Machine { pods: RefCell::new(vec![pod("wiki", true), other]), ..Machine::default() };
-
-            let pods = dry_run_all(&machine, "node4", Duration::from_secs(60)).await.unwrap();
-
-            assert_eq!(find_reboot_blocker(&pods).is_some(), is_held, "{pods:?}");
-            assert!(machine.evicted.into_inner().is_empty());
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_pod_whose_volume_is_kept_is_not_evicted() {
-        let with_volume = Pod { claims: vec!["n/data".to_owned()], ..pod("wiki", true) };
-        let machine =
-            Machine { pods: RefCell::new(vec![pod("web", true), with_volume]), ..Machine::default() };
-
-        let remaining =
-            evict_all(&machine, "node4", true, &["n/data".to_owned()], Duration::from_secs(60)).await;
-
-        assert!(refused_evictions(&remaining.unwrap()).unwrap().contains("n/wiki"));
-        assert_eq!(machine.evicted.into_inner(), ["web"]);
-    }
-}
+mod tests;

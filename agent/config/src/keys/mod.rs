@@ -372,7 +372,7 @@ keys! {
     HealingPatienceS "healing.patience-s" Cluster Workers Whole whole(Healing::default().promotion_timeout.as_secs()),
         "How long a promoted machine may take to become a server before another one is tried, 30 to 3,600 s. Keep it below 270: otherwise a machine whose k3s cannot start blocks the next one for five more minutes.";
     HealingDrainS "healing.drain-s" Cluster Workers Whole whole(Healing::default().drain.as_secs()),
-        "How long the drain may take before a machine reboots or leaves, up to 3,600 s.";
+        "How long a [drain](maintenance.md#drains) waits for pods that do not move, up to 3,600 s.";
     HealingForgetAgentsS "healing.forget-agents-s" Cluster Workers Whole whole(0),
         "How long an agent without volumes must be unreachable before it counts as [gone](recovery.md#machines-that-are-gone), and its Node is deleted: at least 60 s, or 0 for never.";
     HealingNotices "healing.notices" ["leave", "ignore"] Cluster Workers Text text("leave"),

@@ -117,7 +117,10 @@ fn find_leave_receipt(machine: &StatusPeer) -> Option<&Receipt> {
 fn advise_remotely(blocker: Blocker, name: &str) -> Blocker {
     let mut blocker = attribute_to_machine(blocker, name);
     if blocker.needs_person && blocker.hazard == Some(Hazard::Budget) {
-        blocker.next += &format!(". To end protected pods anyway: muster remove {name} --ignore-budgets");
+        blocker.next += &format!(
+            ", so give the pod a ready replica on another machine. \
+             Only if the pod and its data may be lost: muster remove {name} --ignore-budgets"
+        );
     }
     blocker
 }

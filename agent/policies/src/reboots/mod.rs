@@ -304,9 +304,9 @@ fn explain_blocked_drain(seen: View<'_, Reboots>, name: &str) -> Option<Why> {
     // Rounded up to a multiple of five.
     let minutes = retry_in.as_secs().div_ceil(5 * 60) * 5;
     let next = format!(
-        "Muster retries within {minutes} minutes. Give the pod a ready replica on another machine. To reboot anyway, \
-         which can take down the last replica of a database or volume, set host.reboots = \"forced\" on {name}, \
-         and restart Muster there"
+        "Muster retries within {minutes} minutes. Give the pod a ready replica on another machine, or stop its \
+         workload for the reboot. If its operator needs more time, raise healing.drain-s. \
+         See docs/maintenance.md#a-pod-blocks-the-drain"
     );
     Some(Why::new(Rule::RebootHeld, format!("{name} needs a reboot, but {}", blocked_drain.cause), next))
 }

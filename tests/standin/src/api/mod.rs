@@ -1,6 +1,7 @@
 //! The few Kubernetes objects that are served, stored under `/registry` as the apiserver does (but as JSON).
 
 mod admission;
+mod budgets;
 pub mod objects;
 pub mod patch;
 pub mod resources;

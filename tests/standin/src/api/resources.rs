@@ -71,6 +71,8 @@ const fn apps(plural: &'static str, kind: &'static str) -> Resource {
 }
 
 pub const DEPLOYMENTS: Resource = apps("deployments", "Deployment");
+pub const BUDGETS: Resource =
+    Resource { group: "policy", ..apps("poddisruptionbudgets", "PodDisruptionBudget") };
 
 /// All served resources.
 pub const ALL: &[Resource] = &[
@@ -92,7 +94,7 @@ pub const ALL: &[Resource] = &[
     DEPLOYMENTS,
     apps("daemonsets", "DaemonSet"),
     Resource { group: "batch", ..apps("jobs", "Job") },
-    Resource { group: "policy", ..apps("poddisruptionbudgets", "PodDisruptionBudget") },
+    BUDGETS,
     Resource { group: "autoscaling", ..apps("horizontalpodautoscalers", "HorizontalPodAutoscaler") },
     Resource { group: "helm.cattle.io", ..apps("helmcharts", "HelmChart") },
     Resource { group: "helm.cattle.io", ..apps("helmchartconfigs", "HelmChartConfig") },

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::admission::NodeAdmission;
 use super::resources::{self, NODES, Target};
-use super::{Failure, objects, patch};
+use super::{Failure, budgets, objects, patch};
 use crate::auth::User;
 use crate::settings;
 use crate::store::Store;
@@ -226,13 +226,14 @@ pub async fn serve(store: &Store, request: &Request<'_>) -> Result<(u16, Value),
     }
     let admit = |old: &Value, new: &Value| admission.as_ref().map_or(Ok(()), |rules| rules.admit(old, new));
     match request.method {
-        // There are no disruption budgets: every eviction is granted, and the pod is gone at once.
+        // An evicted pod is gone at once.
         "POST" if evicts => {
             let pod = objects::get(store, resource, namespace, name).await?;
             let own = request.user.name.strip_prefix("system:node:");
             if own.is_some_and(|own| pod["spec"]["nodeName"] != own) {
                 return Err(forbidden(request, &target));
             }
+            budgets::admit_eviction(store, namespace, &pod).await?;
             if !is_dry_run {
                 objects::delete(store, resource, namespace, name, pod["metadata"]["uid"].as_str()).await?;
             }

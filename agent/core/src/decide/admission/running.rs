@@ -241,6 +241,7 @@ fn find_budget_block(seen: &Observed) -> Option<Why> {
     if !is_backing_off && kubernetes_answers {
         return None;
     }
-    let next = "Muster retries within an hour. To retry now, run the command again. To end the pod anyway, add --ignore-budgets";
+    let next = "give the pod a ready replica on another machine, and run the command again. Muster also retries within \
+                an hour. Only if the pod and its data may be lost: add --ignore-budgets";
     Some(Why::new(Rule::LeaveRefused, blocked_drain.cause.clone(), next))
 }

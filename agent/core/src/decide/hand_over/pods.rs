@@ -95,7 +95,8 @@ fn explain_stuck_drain(seen: &Observed) -> Option<Why> {
 
     let name = &seen.node.name;
     let next = format!(
-        "it waits for up to {time_left_text}. To end its pods now: muster remove {name} --ignore-budgets"
+        "it waits for up to {time_left_text}. Give the pod a ready replica on another machine. \
+         Only if the pod and its data may be lost: muster remove {name} --ignore-budgets"
     );
     Some(Why::new(Rule::LeaveRefused, cause.clone(), next))
 }

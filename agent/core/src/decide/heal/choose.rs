@@ -54,7 +54,7 @@ const HEALING_RULES: [fn(&Healer<'_>) -> Option<Advice>; 11] = [
 pub(in crate::decide) fn plan_healing(case: &Case<'_>, plan: &mut Plan) {
     let Case { seen, settings, certificate, .. } = *case;
     let is_idle = settings.healing.mode == HealingMode::Off
-        && !seen.heal.listed_nodes().any(|node| is_rejoining(seen, node));
+        && !seen.heal.listed_nodes().any(|node| node.cordoned || is_rejoining(seen, node));
     if is_idle || !seen.heal.holds_healer_lease(seen.now) {
         return;
     }
@@ -100,7 +100,9 @@ fn let_rejoin(healer: &Healer<'_>) -> Option<Advice> {
 
 fn choose(healer: &Healer<'_>) -> Advice {
     if healer.settings.healing.mode == HealingMode::Off {
-        return apply_admission(healer, let_rejoin(healer).unwrap_or_default());
+        // A machine still drains itself to leave, and that drain may give up.
+        let advice = let_rejoin(healer).or_else(|| lift_leftover_cordon(healer));
+        return apply_admission(healer, advice.unwrap_or_default());
     }
 
     let advice = HEALING_RULES.iter().find_map(|rule| rule(healer)).unwrap_or_else(|| fill_vacancy(healer));
@@ -277,10 +279,16 @@ fn is_lost(healer: &Healer<'_>, server: &JudgedServer) -> bool {
 
 /// Follows up an order to become a server. Without one, lifts a leftover cordon.
 fn follow_up_orders(healer: &Healer<'_>) -> Option<Advice> {
-    let nodes = || healer.seen.heal.listed_nodes().filter(|node| !node.deleting);
-    if let Some(node) = nodes().find(|node| node.order == Some(Order::Server)) {
-        return follow_up_promotion(healer, node);
+    let mut nodes = healer.seen.heal.listed_nodes().filter(|node| !node.deleting);
+    match nodes.find(|node| node.order == Some(Order::Server)) {
+        Some(node) => follow_up_promotion(healer, node),
+        None => lift_leftover_cordon(healer),
     }
+}
+
+/// Lifts the cordon of a drain that was given up or interrupted.
+fn lift_leftover_cordon(healer: &Healer<'_>) -> Option<Advice> {
+    let mut nodes = healer.seen.heal.listed_nodes().filter(|node| !node.deleting);
     // `choose` decides when to uncordon the Node that this process drained last.
     let was_drained_last = |node: &&NodeSeen| healer.seen.heal.drained.as_ref() == Some(&node.name);
     let is_leaving = |node: &&NodeSeen| {
@@ -288,7 +296,7 @@ fn follow_up_orders(healer: &Healer<'_>) -> Option<Advice> {
     };
     let needs_cordon =
         |node: &&NodeSeen| node.order.is_some() || is_leaving(node) || must_stay_empty(healer, node);
-    let cordoned = nodes().find(|node| node.cordoned && !needs_cordon(node) && !was_drained_last(node))?;
+    let cordoned = nodes.find(|node| node.cordoned && !needs_cordon(node) && !was_drained_last(node))?;
     Some(Advice { why: Vec::new(), remedy: Some(lift_cordon(&cordoned.name)) })
 }
 

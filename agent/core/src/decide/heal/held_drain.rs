@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use crate::types::Instant;
 
-/// The pause after pods have blocked a drain. It doubles, because each attempt evicts the machine's other pods.
+/// The pause after pods have blocked a drain. It doubles, because each attempt cordons the Node, and may
+/// move other pods.
 const FIRST_PAUSE: Duration = Duration::from_secs(300);
 const MAX_PAUSE: Duration = Duration::from_secs(3_600);
 

@@ -772,7 +772,7 @@ rules! {
             | "removes the promotion order from its Node"
             | "";
         CordonLeft "cordon-left" Muster:
-            "a Node was left cordoned when a server died"
+            "a Node is still cordoned after a drain that was given up or interrupted"
             | "uncordons it"
             | "";
         SpareFailed "spare-failed" Either:
@@ -810,7 +810,7 @@ rules! {
         RebootHeld "reboot-held" Either [Urgent]:
             "a machine needs a reboot, and cannot be drained: a PodDisruptionBudget protects a pod, or a pod has no controller"
             | "uncordons the node, and retries after 5 minutes, later once an hour"
-            | "give the pod's workload a ready replica on another machine, or delete the pod. To reboot anyway, set `host.reboots` to `forced` on that machine";
+            | "give the pod's workload a ready replica on another machine, or stop it for the reboot: see [blocked drains](maintenance.md#a-pod-blocks-the-drain)";
         Rebooting "rebooting" Muster(Healing):
             "a machine is being rebooted"
             | "drains the node, and uncordons it when it is back. No other machine reboots meanwhile"
@@ -836,8 +836,8 @@ rules! {
             | "leaves the binary as it is"
             | "upgrade Muster on this machine the way you installed it, for example with the package manager or a new image";
         Draining "draining" Muster(Healing):
-            "a node is being drained before its role changes"
-            | "waits, at most `healing.drain-s`"
+            "a node is being drained before it reboots or leaves"
+            | "waits while pods move, and gives up when none has moved for `healing.drain-s`"
             | "";
         HealWaitsForLearner "heal-waits-for-learner" Muster(Healing):
             "a new server is still an etcd learner, and is copying the database"

@@ -17,7 +17,7 @@ use muster_core::k3s::lease::{self, LeaseAction, LeaseTracker};
 use muster_core::types::labels::{CORDONED, DESTROYED};
 use muster_core::types::{CollectMap, Instant, Known, brief, chain, server_url, try_known, try_yes};
 use muster_k3s::Paths;
-use muster_kube::drain::{Pod, find_reboot_blocker, refused_evictions, stopping_pods};
+use muster_kube::drain::{Drain, Pod, find_reboot_blocker, refused_evictions, stopping_pods};
 use muster_kube::{KubeApi, KubeReader};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::{Credentials, Http, HttpError, HttpRequest, MutualTls, Trust};
@@ -203,11 +203,15 @@ impl Survey {
         timeout: Duration,
     ) -> bool {
         let (wake, target) = (Arc::clone(&surveyor.wake), node.clone());
-        let unmovable_claims =
-            if purpose == DrainFor::Leave { self.unmovable_claims.clone() } else { Vec::new() };
-        let begun = self
-            .drain
-            .begin(&wake, async move { surveyor.drain(&target, purpose, &unmovable_claims, timeout).await });
+        let kind = match purpose {
+            DrainFor::Reboot { forced: false } => Drain::Reboot,
+            DrainFor::Reboot { forced: true } => Drain::ForcedReboot,
+            DrainFor::Leave if self.leave.as_ref().is_some_and(LeaveRequest::stops_at_budgets) => {
+                Drain::Leave
+            }
+            DrainFor::Leave => Drain::ForcedLeave { protected_claims: self.unmovable_claims.clone() },
+        };
+        let begun = self.drain.begin(&wake, async move { surveyor.drain(&target, &kind, timeout).await });
         if begun {
             (self.drains.draining, self.drains.drained) = (Some(node.name.clone()), None);
         }
@@ -364,26 +368,13 @@ impl Surveyor {
         KubeApi::local(&self.http, self.role, &self.paths, at)
     }
 
-    /// Evicts a machine's pods, except for those that use the PersistentVolumeClaims in `unmovable_claims`.
-    async fn drain(
-        &self,
-        node: &NodeSeen,
-        purpose: DrainFor,
-        unmovable_claims: &[String],
-        timeout: Duration,
-    ) -> DrainEnd {
-        let leaves = purpose == DrainFor::Leave;
-        let may_postpone = purpose == DrainFor::Reboot { forced: false };
+    async fn drain(&self, node: &NodeSeen, kind: &Drain, timeout: Duration) -> DrainEnd {
         let drained = async {
             let api = self.kube().required("there is no admin certificate")?;
-            anyhow::Ok(if may_postpone {
-                api.drain_unless_lost(&node.name, &node.uid, timeout).await?
-            } else {
-                api.drain(&node.name, &node.uid, leaves, unmovable_claims, timeout).await?
-            })
+            anyhow::Ok(api.drain(&node.name, &node.uid, kind, timeout).await?)
         };
         let error = match drained.await {
-            Ok(remaining) => return conclude_drain(&node.name, purpose, &remaining),
+            Ok(remaining) => return conclude_drain(&node.name, kind, &remaining),
             Err(error) => format!("{error:#}"),
         };
 
@@ -571,9 +562,10 @@ impl Surveyor {
 }
 
 /// Logs the pods that remain on `node` after a drain, and decides whether they hold up its reboot or its leave.
-fn conclude_drain(node: &str, purpose: DrainFor, remaining: &[Pod]) -> DrainEnd {
-    let may_postpone = purpose == DrainFor::Reboot { forced: false };
-    if may_postpone && let Some(cause) = find_reboot_blocker(remaining) {
+fn conclude_drain(node: &str, kind: &Drain, remaining: &[Pod]) -> DrainEnd {
+    if *kind == Drain::Reboot
+        && let Some(cause) = find_reboot_blocker(remaining)
+    {
         tracing::warn!(%node, "the reboot is put off: {cause}");
         return DrainEnd::Held(cause);
     }
@@ -588,7 +580,7 @@ fn conclude_drain(node: &str, purpose: DrainFor, remaining: &[Pod]) -> DrainEnd 
         tracing::warn!(%node, pods = ?bare_pods, "no controller starts these pods again");
     }
 
-    if purpose != DrainFor::Leave {
+    if matches!(kind, Drain::Reboot | Drain::ForcedReboot) {
         return DrainEnd::Done;
     }
     if let Some(cause) = refused_evictions(remaining) {

@@ -30,7 +30,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "budgets",
         "a pod that returns holds no reboot; a disruption budget holds a reboot, remove and uninstall, until a flag overrides it",
         budgets,
-    ).long().real_only("the stand-in has no controllers and no disruption budgets"),
+    ).long().real_only("the stand-in has no controllers"),
 ];
 
 const TAINT: &str = "node.kubernetes.io/out-of-service";

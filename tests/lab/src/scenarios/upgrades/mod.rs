@@ -3,6 +3,7 @@
 pub(super) mod ageing;
 mod maintenance;
 pub(super) mod mixed;
+mod reboots;
 mod rollback;
 pub(super) mod upgrade;
 mod uplink;
@@ -16,4 +17,5 @@ pub(super) const FILES: &[&[Scenario]] = &[
     mixed::SCENARIOS,
     ageing::SCENARIOS,
     maintenance::SCENARIOS,
+    reboots::SCENARIOS,
 ];

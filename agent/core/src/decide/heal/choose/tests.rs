@@ -784,6 +784,16 @@ fn an_order_is_followed_to_its_end() {
 }
 
 #[test]
+fn with_healing_off_the_cordon_of_a_refused_leave_is_lifted() {
+    let mut world = World { mode: HealingMode::Off, ..world(3, 1) };
+    world.nodes().push(NodeSeen { cordoned: true, ..node(4, false) });
+    assert_eq!(world.advice_after(300), acts("cordon-left", 4));
+
+    world.hears(Claim { asks: Some(Ask::Leaving), ..claim(4, Role::Agent) }, true);
+    assert_eq!(world.at(300).remedy, None, "it is still being drained");
+}
+
+#[test]
 fn a_machine_that_has_left_stays_cordoned_while_its_node_counts_as_ready() {
     let mut world = world(3, 1);
     world.nodes().push(NodeSeen { cordoned: true, ..node(4, false) });

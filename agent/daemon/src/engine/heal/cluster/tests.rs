@@ -7,6 +7,7 @@ use muster_core::decide::testing::{address, etcd_voter, peer};
 use muster_core::founding::testing::{certificate, id};
 use muster_core::ledger::Record;
 use muster_core::types::labels::OUT_OF_SERVICE;
+use muster_kube::drain::Drain;
 use muster_sys::edge::http::HttpResponse;
 
 use super::*;
@@ -352,6 +353,56 @@ fn a_password_with_large_annotations_is_read_and_deleted() {
 }
 
 #[test]
+fn longhorn_holds_a_reboot_early_only_for_a_last_replica_that_its_policy_protects() {
+    const LONGHORN: &str = "/apis/longhorn.io/v1beta2/namespaces/storage";
+    const WEB: &str = "/api/v1/namespaces/shop/pods/web";
+    let default_policy = Some("block-if-contains-last-replica");
+
+    // The last three describe a replica on another machine.
+    for (is_held, policy, volume, healthy_at, failed_at) in [
+        (false, default_policy, "pvc-1", "earlier", ""),
+        (true, default_policy, "pvc-2", "earlier", ""),
+        (true, default_policy, "pvc-1", "", ""),
+        (true, default_policy, "pvc-1", "earlier", "later"),
+        (false, Some("always-allow"), "pvc-2", "earlier", ""),
+        (false, None, "pvc-2", "earlier", ""),
+    ] {
+        let elsewhere = json!({ "volumeName": volume, "nodeID": "node3", "healthyAt": healthy_at, "failedAt": failed_at });
+        let machine = Machine::new(Idle(|outside, request| {
+            if request.uri().path().strip_suffix("/eviction")? != WEB {
+                return Some(reply(429, json!({ "message": "The disruption budget needs it" })));
+            }
+            if request.uri().query().is_none() {
+                outside.api.remove(WEB);
+            }
+            Some(reply(201, "{}"))
+        }));
+        let uid = machine.with_story(|_, outside| {
+            let owners = json!([{ "kind": "Any", "name": "any", "controller": true }]);
+            let manager = "/api/v1/namespaces/storage/pods/manager";
+            for (path, component) in [(WEB, ""), (manager, "instance-manager")] {
+                let metadata =
+                    json!({ "ownerReferences": owners, "labels": { "longhorn.io/component": component } });
+                outside.api.put(path, json!({ "metadata": metadata, "spec": { "nodeName": "node2" } }));
+            }
+            if let Some(policy) = policy {
+                outside
+                    .api
+                    .put(&format!("{LONGHORN}/settings/node-drain-policy"), json!({ "value": policy }));
+            }
+            let here = json!({ "volumeName": "pvc-1", "nodeID": "node2", "healthyAt": "earlier" });
+            outside.api.put(&format!("{LONGHORN}/replicas/a"), json!({ "spec": here }));
+            outside.api.put(&format!("{LONGHORN}/replicas/b"), json!({ "spec": elsewhere }));
+            outside.api.get(&format!("{NODES}/node2"))["metadata"]["uid"].as_str().unwrap().to_owned()
+        });
+
+        machine.call_api(async |api| api.drain("node2", &uid, &Drain::Reboot, Duration::ZERO).await).unwrap();
+        let has_stayed = machine.with_story(|_, outside| outside.api.has(WEB));
+        assert_eq!(has_stayed, is_held, "{policy:?}, {elsewhere}");
+    }
+}
+
+#[test]
 fn a_machine_is_not_cordoned_for_a_reboot_that_would_lose_a_pod() {
     let owner = json!({ "ownerReferences": [{ "kind": "ReplicaSet", "name": "web", "controller": true }] });
     let deleted = json!({ "deletionTimestamp": "2026-12-19T21:00:00Z" });
@@ -365,7 +416,8 @@ fn a_machine_is_not_cordoned_for_a_reboot_that_would_lose_a_pod() {
             outside.api.get(&path)["metadata"]["uid"].as_str().unwrap().to_owned()
         });
 
-        let left = machine.call_api(async |api| api.drain_unless_lost("node2", &uid, Duration::ZERO).await);
+        let left =
+            machine.call_api(async |api| api.drain("node2", &uid, &Drain::Reboot, Duration::ZERO).await);
         let is_cordoned =
             machine.with_story(|_, outside| outside.api.get(&path)["spec"]["unschedulable"] == true);
         assert_eq!((left.unwrap().len(), is_cordoned), (1, !is_lost), "{metadata}");
