@@ -34,6 +34,7 @@ use std::collections::BTreeMap;
 
 use muster_core::status::UpgradePlans;
 use muster_core::types::{Known, NodeReady, brief, url_encoded};
+use muster_sys::edge::clock;
 use muster_sys::edge::http::{HttpError, HttpResponse};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -104,6 +105,8 @@ pub struct NodeInfo {
     pub boot_id: Option<String>,
     /// When its kubelet last wrote the Ready condition, in UTC by that machine's clock.
     pub reported_at: Option<String>,
+    /// When the Ready condition last changed its value, in seconds since 1970.
+    pub ready_changed_unix: Option<i64>,
     /// The kubelet's own reason, if it reports that the Node is not Ready.
     pub not_ready_message: Option<String>,
     pub pod_cidrs: Vec<String>,
@@ -134,6 +137,8 @@ impl From<Node> for NodeInfo {
     fn from(node: Node) -> Self {
         let condition = node.status.conditions.find("Ready");
         let reported_at = condition.and_then(|condition| condition.reported.clone());
+        let ready_changed_unix =
+            condition.and_then(|condition| clock::parse_utc(condition.changed.as_ref()?));
         let ready = match condition {
             None => Known::Absent,
             Some(condition) => Known::Yes(match condition.status.as_str() {
@@ -171,6 +176,7 @@ impl From<Node> for NodeInfo {
             kubelet_version: node.status.node_info.kubelet_version,
             boot_id: node.status.node_info.boot_id,
             reported_at,
+            ready_changed_unix,
             not_ready_message,
             pod_cidrs: node.spec.pod_networks,
             taints: node.spec.taints,

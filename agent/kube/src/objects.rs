@@ -127,6 +127,8 @@ pub struct Condition {
     pub message: Option<String>,
     #[serde(rename = "lastHeartbeatTime")]
     pub reported: Option<String>,
+    #[serde(rename = "lastTransitionTime")]
+    pub changed: Option<String>,
 }
 
 #[derive(Default, Deserialize)]

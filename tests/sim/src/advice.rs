@@ -103,6 +103,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::AddOnUnchanged, Outside("there are no add-ons in the simulator")),
     (Rule::AddOnMisplaced, Outside("there are no add-ons in the simulator")),
     (Rule::OrdersUnprotected, Outside("there is no admission in the simulator")),
+    (Rule::RebootOverdue, Runs),
     (Rule::Rebooting, Restores),
     (Rule::SecretsKeyChanging, Looks),
     (Rule::MusterUpgrade, FILES),

@@ -63,6 +63,8 @@ pub struct Node {
     pub unlabelled: bool,
     /// How long the controllers have had no report from its kubelet.
     pub silent: Duration,
+    /// When the controllers last counted it as Ready.
+    pub last_ready: Instant,
     /// When its deletion completes. The member is removed first.
     pub deleting: Option<Instant>,
     /// The Node is marked as permanently gone, so Kubernetes frees its pods and volumes.
@@ -94,6 +96,8 @@ impl Node {
             name: name.to_owned(),
             uid: self.uid.to_string(),
             ready: Known::Yes(self.ready()),
+            ready_changed_unix: (self.silent >= KUBELET_TIMEOUT)
+                .then(|| self.last_ready.since_origin().as_secs() as i64),
             identity: self.identity.clone(),
             order: self.order,
             keys: self.keys.map(crate::maintenance::key_state),
@@ -200,6 +204,9 @@ impl World {
                 continue;
             }
             for node in kube.nodes.values_mut() {
+                if node.silent < KUBELET_TIMEOUT {
+                    node.last_ready = now;
+                }
                 node.silent = node.silent.saturating_add(since);
             }
             if self.finish_deletions(cluster) {
@@ -260,6 +267,7 @@ impl World {
             cordoned: false,
             member: None,
             silent: Duration::ZERO,
+            last_ready: Instant::ZERO,
             deleting: None,
             unlabelled,
             freed: false,

@@ -49,6 +49,9 @@ pub fn key_state(steps: u32) -> KeyState {
 impl World {
     pub fn observe_maintenance(&mut self, number: u8, seen: &mut Readings) {
         let servers = self.settings[usize::from(number) - 1].servers;
+        let reboots = seen.features.get_mut::<Reboots>();
+        reboots.grace = self.settings[usize::from(number) - 1].healing.grace;
+        reboots.now_unix = self.now.since_origin().as_secs() as i64;
         let hasty = self.control == Control::KeysNotLoaded;
         let machine = self.machine(number);
         let own = &mut machine.maintenance;

@@ -114,6 +114,7 @@ const UPGRADE_RULES: &[Rule] = &[
     Rule::MusterUpgradeSkipped,
     Rule::RebootDue,
     Rule::RebootHeld,
+    Rule::RebootOverdue,
     Rule::Rebooting,
     Rule::K3sUpgrade,
     Rule::K3sUpgradeHalted,

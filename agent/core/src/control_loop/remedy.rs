@@ -264,6 +264,7 @@ mod tests {
             identity: None,
             order: None,
             cordoned: false,
+            ready_changed_unix: None,
             server: true,
             deleting,
             addresses: vec![at(3)],

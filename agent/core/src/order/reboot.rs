@@ -3,7 +3,7 @@
 use super::blockers::{describe_idle_machine, find_cluster_blocker, find_reported_blocker};
 use super::{Blocker, Cause, OrderId, OrderKind, Receipt, Stage, State, Step};
 use crate::status::{Status, StatusPeer};
-use crate::types::listed;
+use crate::types::{Rule, listed};
 
 /// The Node of a machine that was ordered to reboot.
 #[derive(Debug, Clone, Default)]
@@ -64,6 +64,9 @@ fn find_machine<'a>(machines: &'a [StatusPeer], name: &str) -> Option<&'a Status
 /// A blocker that needs an operator comes first. Otherwise this explains the machine whose reboot is under way, or
 /// else why the next reboot does not begin.
 fn find_blocker(status: &Status, machines: &[StatusPeer], unfinished: &[&Step]) -> Option<Blocker> {
+    if let Some(why) = status.why.iter().find(|why| why.rule == Rule::RebootOverdue) {
+        return Some(Blocker::from_reason(Cause::Silent, why).needing_person());
+    }
     // Each machine reports on its own reboot, with its name as the order's key.
     let is_unfinished_order =
         |id: &OrderId| id.kind == OrderKind::Reboot && unfinished.iter().any(|step| step.name == id.key);

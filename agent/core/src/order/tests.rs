@@ -90,6 +90,15 @@ fn a_reboot_is_done_when_the_machine_has_booted_and_takes_pods_again() {
 }
 
 #[test]
+fn a_reboot_that_waits_for_an_overdue_machine_needs_a_person() {
+    let mut status = testing::cluster();
+    status.why.push(crate::types::Why::new(Rule::RebootOverdue, "node3 has not come back", "start it"));
+    let receipt = reboot::read_receipt(&status, &[ordered_to_reboot()]);
+    let blocker = receipt.state.blocker().unwrap();
+    assert!(blocker.needs_person && blocker.detail.contains("node3"), "{blocker:?}");
+}
+
+#[test]
 fn a_held_reboot_counts_only_for_its_machine_and_while_the_healer_answers() {
     let hazard = |held: &str, is_live| {
         let mut status = testing::cluster();

@@ -48,11 +48,12 @@ impl Driver for RebootDriver {
         let is_needed = self.is_ordered || (follows_flags && REBOOT_FLAGS.iter().any(is_set));
 
         let is_forced = setting == config::Reboots::Forced;
-        let mut facts = Reboots { is_needed, is_forced, ..Reboots::default() };
+        let (grace, now_unix) = (context.settings.healing.grace, clock::wall_seconds());
+        let mut facts = Reboots { is_needed, is_forced, grace, now_unix, ..Reboots::default() };
         if is_needed {
             facts.inhibitor = inhibitor::find_reboot_obstacle(&context.k3s().paths.root);
             let state_dir = &context.settings.state_dir;
-            facts.past_reboots = Some(recent_reboots::read(state_dir, clock::wall_seconds()));
+            facts.past_reboots = Some(recent_reboots::read(state_dir, now_unix));
         }
         facts
     }

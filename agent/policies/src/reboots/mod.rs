@@ -11,17 +11,19 @@
 //! come back stops all other reboots. A machine that cannot be drained gets no order: the healer uncordons it, and
 //! retries later.
 
+mod overdue;
 mod step;
 
 use std::borrow::Cow;
 use std::time::Duration;
 
+use muster_core::config::Settings;
 use muster_core::decide::admission::Operation;
 use muster_core::decide::change::turn_waits::{advise_manual_reboot, wait_for_missing_server};
 use muster_core::decide::heal::quorum::voters;
 use muster_core::decide::heal::{Advice, NodeSeen, Order, Remedy};
 use muster_core::feature::{
-    ClaimPart, Condition, Due, Feature, HealerPhase, HealerSeen, RequiredServers, View,
+    ClaimPart, Condition, Due, Feature, HealerPhase, HealerSeen, RequiredServers, Situation, View, Work,
 };
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
@@ -30,6 +32,7 @@ use muster_core::types::{
     Hazard, Instant, Known, Phase, PlannedOperation, QueueEntry, QueueState, Rule, Unread, Why, brief,
 };
 
+pub use overdue::Turn;
 pub use step::Reboot;
 
 /// How long a drained machine may take to go down. Then it gets its pods back.
@@ -56,6 +59,12 @@ pub struct Reboots {
     /// Muster's earlier reboots of this machine. Read only while the system needs a reboot.
     pub past_reboots: Option<PastReboots>,
     pub order: RebootOrder,
+    /// `healing.grace-s`: how long a machine may take to come back.
+    pub grace: Duration,
+    /// The wall clock, in seconds since 1970.
+    pub now_unix: i64,
+    /// The turn that this server found in its last list of the Nodes.
+    pub turn: Option<Turn>,
 }
 
 impl Feature for Reboots {
@@ -64,6 +73,12 @@ impl Feature for Reboots {
 
     fn recall(&mut self, earlier: &Self, seen: View<'_>) {
         self.order = earlier.order.next(&seen.core.order(), seen.now);
+        self.turn.clone_from(&earlier.turn);
+        self.turn = Turn::find(seen.with(&*self));
+    }
+
+    fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<Reboot> {
+        Work::default().with_reasons(Turn::find(seen).and_then(|turn| turn.raise_alarm()))
     }
 
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
@@ -91,10 +106,11 @@ impl Feature for Reboots {
     fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
         let others = seen.live_members().filter(|claim| wants_reboot(claim)).count();
         let machines_left = others + usize::from(seen.own.is_needed);
-        let state = match (list_ordered_nodes(seen).count(), machines_left) {
-            (0, 0) => return Known::Absent,
-            (0, _) => QueueState::Waiting,
-            _ => QueueState::Running,
+        let state = match Turn::find(seen) {
+            None if machines_left == 0 => return Known::Absent,
+            None => QueueState::Waiting,
+            Some(turn) if turn.is_overdue => QueueState::Blocked,
+            Some(_) => QueueState::Running,
         };
         Known::Yes(QueueEntry { state, operation: PlannedOperation::Reboot, machines_left })
     }
@@ -243,8 +259,12 @@ fn finish_turn(seen: View<'_, Reboots>) -> Option<Advice> {
 
 /// Gives the turn to the first machine in the queue whose drain is not blocked, unless a machine still has its turn.
 fn begin_next_turn(seen: View<'_, Reboots>, healer: HealerSeen<'_>) -> Advice {
-    if let Some(NodeSeen { name, .. }) = list_ordered_nodes(seen).next() {
-        let next = "no other machine reboots before it is back. If it never returns: docs/recovery.md#programs-of-a-dead-machine";
+    if let Some(Turn { name, is_overdue, .. }) = Turn::find(seen) {
+        // An overdue turn has its own alarm.
+        if is_overdue {
+            return Advice::default();
+        }
+        let next = "no other machine reboots before it is back";
         return Advice::wait(Why::new(Rule::Rebooting, format!("{name} has its turn to reboot"), next));
     }
 

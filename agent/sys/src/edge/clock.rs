@@ -4,6 +4,7 @@ use muster_core::types::Instant;
 #[cfg(target_os = "linux")]
 use nix::time::{ClockId, clock_gettime};
 use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 pub use super::os::random;
 
@@ -50,6 +51,11 @@ pub fn utc(unix: i64) -> String {
     let (year, month, day) = at.to_calendar_date();
     let (hour, minute, second) = at.to_hms();
     format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}", u8::from(month))
+}
+
+/// The seconds since 1970 of a moment as Kubernetes writes it: `2026-07-29T12:34:56Z`.
+pub fn parse_utc(text: &str) -> Option<i64> {
+    OffsetDateTime::parse(text, &Rfc3339).ok().map(OffsetDateTime::unix_timestamp)
 }
 
 /// A moment in UTC for people: `Jul 29 12:34`.

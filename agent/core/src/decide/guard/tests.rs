@@ -244,6 +244,7 @@ fn a_newcomers_name_is_freed_only_where_its_old_self_is_gone() {
             identity: None,
             order: None,
             cordoned: false,
+            ready_changed_unix: None,
             server,
             deleting,
             addresses: vec![[10, 0, 0, at].into()],

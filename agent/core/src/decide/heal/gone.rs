@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::quorum::has_member;
 use super::volumes::VOLUME_RELEASE_TIMEOUT;
-use super::{GoneProof, HealSeen, NodeSeen, Remedy};
+use super::{GoneProof, HealSeen, NodeSeen, Order, Remedy};
 use crate::decide::loss;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
@@ -155,7 +155,9 @@ fn find_recovery_declaration(seen: &Observed, node: &NodeSeen) -> Option<String>
 fn find_long_silence(seen: &Observed, node: &NodeSeen, limit: Option<Duration>) -> Option<String> {
     let limit = limit?;
     let silence = seen.age(*seen.heal.since.abandoned.get(&node.uid)?);
-    if node.volume_state.has_volumes || silence < limit {
+    // The order on the Node keeps the other machines from rebooting into the same fault.
+    let is_lost_in_reboot = node.order == Some(Order::Reboot);
+    if node.volume_state.has_volumes || silence < limit || is_lost_in_reboot {
         return None;
     }
 
@@ -263,6 +265,16 @@ mod tests {
 
         let with_volume = VolumeState { has_volumes: true, ..VolumeState::default() };
         assert!(delete_node(&without_cloud(with_volume, 60), MINUTE).is_none());
+    }
+
+    #[test]
+    fn silence_does_not_delete_the_node_of_a_machine_that_is_lost_in_its_reboot() {
+        let mut seen = with_silent_node(VolumeState::default(), InstanceStatus::Exists, 60);
+        let heal = heal_of(&mut seen);
+        heal.instances = Default::default();
+        let ordered = NodeSeen { order: Some(Order::Reboot), ..heal.node("node7").unwrap().clone() };
+        heal.nodes = Known::Yes(vec![ordered]);
+        assert!(delete_node(&seen, MINUTE).is_none());
     }
 
     #[test]

@@ -59,6 +59,8 @@ pub struct NodeSeen {
     /// Distinguishes it from a later Node of the same name.
     pub uid: String,
     pub ready: Known<NodeReady>,
+    /// When `ready` last changed, in seconds since 1970, by the clock of whoever wrote it.
+    pub ready_changed_unix: Option<i64>,
     /// The identity that served under this name.
     pub identity: Option<String>,
     pub instance: Option<Instance>,

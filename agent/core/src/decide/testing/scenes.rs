@@ -206,6 +206,7 @@ pub fn node(n: u8) -> NodeSeen {
         identity: Some(id(n).as_str().into()),
         order: None,
         cordoned: false,
+        ready_changed_unix: None,
         server: true,
         deleting: false,
         addresses: vec![address(n)],

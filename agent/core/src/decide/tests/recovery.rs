@@ -714,6 +714,7 @@ fn the_cluster_itself_says_whose_machine_a_voter_is() {
         identity: Some(id(n).to_string()),
         order: None,
         cordoned: false,
+        ready_changed_unix: None,
         server: true,
         deleting: false,
         addresses: vec![address(n)],

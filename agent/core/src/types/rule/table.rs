@@ -811,6 +811,10 @@ rules! {
             "a machine needs a reboot, and cannot be drained: a PodDisruptionBudget protects a pod, or a pod has no controller"
             | "uncordons the node, and retries after 5 minutes, later once an hour"
             | "give the pod's workload a ready replica on another machine, or stop it for the reboot: see [blocked drains](maintenance.md#a-pod-blocks-the-drain)";
+        RebootOverdue "reboot-overdue" Person [Urgent]:
+            "a machine has not come back from its reboot within `healing.grace-s`"
+            | "reboots no other machine. Upgrades, settings changes and rotations no longer wait for the reboot"
+            | "start it, and [find the cause](maintenance.md#a-machine-does-not-come-back) before the others reboot. Only if it is destroyed: `muster recover --destroyed NAME --yes`";
         Rebooting "rebooting" Muster(Healing):
             "a machine is being rebooted"
             | "drains the node, and uncordons it when it is back. No other machine reboots meanwhile"

@@ -89,6 +89,7 @@ pub(crate) fn node_seen(node: &NodeInfo) -> NodeSeen {
         name: node.name.clone(),
         uid: node.uid.clone(),
         ready: node.ready.clone(),
+        ready_changed_unix: node.ready_changed_unix,
         identity: node.annotations.get(IDENTITY).cloned(),
         instance: node.annotations.get(INSTANCE).map(|text| text.as_str().into()),
         order: node.labels.get(ORDER).and_then(|word| Order::read(word)),

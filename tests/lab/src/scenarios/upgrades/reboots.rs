@@ -14,11 +14,19 @@ use crate::scenarios::pods::volumes::{patch, post, send};
 use crate::scenarios::workload::pods_on;
 use crate::setup::images::TEST_IMAGE;
 
-pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "reboot-operators",
-    "a blocked reboot evicts no pod and lifts only its own cordon; budgets like Longhorn's and CloudNativePG's give way to a rolling reboot",
-    operators,
-)];
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "reboot-operators",
+        "a blocked reboot evicts no pod and lifts only its own cordon; budgets like Longhorn's and CloudNativePG's give way to a rolling reboot",
+        operators,
+    ),
+    Scenario::new(
+        "reboot-overdue",
+        "an agent does not return from its reboot: an alarm, a free lock and no further reboot, also after Muster restarts",
+        overdue,
+    )
+    .long(),
+];
 
 const BUDGETS: &str = "apis/policy/v1/namespaces/default/poddisruptionbudgets";
 
@@ -169,4 +177,41 @@ fn operators(ctx: &mut Context) -> Result<()> {
     ctx.fact_seconds("rebooted_seconds", began);
     check_cordons()?;
     ctx.formed(&lab, &lab.hosts, 1, 60).map(drop)
+}
+
+fn overdue(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(1).agents(2).up()?;
+    let (server, [lost, next]) = list_by_role(&lab)?;
+    for agent in [lost, next] {
+        agent.stay_off_after_reboot()?;
+    }
+    let order_reboot = |ctx: &Context, host: &Host| {
+        let command = format!("muster reboot {} --yes", host.name);
+        ctx.until("the reboot is ordered", 60, || Ok(server.shell(&command).ok()))
+    };
+    order_reboot(ctx, lost)?;
+    await_shutdown(ctx, lost)?;
+    let went_down = Instant::now();
+    order_reboot(ctx, next)?;
+
+    ctx.says(server, "reboot-overdue", 220)?;
+    ctx.fact_seconds("alarm_seconds", went_down);
+    let health = server.is_unhealthy("--all")?;
+    ensure!(health.contains("reboot-overdue"), "{health}");
+    let waited = server.inside(&["muster", "reboot", &next.name, "--yes", "--wait"], ctx.limit(40))?;
+    ensure!(!waited.success() && waited.stderr.contains("has not come back"), "{}", waited.stderr);
+
+    // Each change restarts Muster, which must not give the lock back to the lost machine.
+    for minutes in [30, 20] {
+        let command = format!("muster config set backup.every-min {minutes} --yes");
+        let changed = server.inside(&["sh", "-c", &command], ctx.limit(90))?;
+        ensure!(changed.success(), "{command}: {}{}", changed.stdout, changed.stderr);
+    }
+    let advice = ctx.says(server, "reboot-overdue", 30)?.next;
+    ensure!(next.running().is_some() && !is_cordoned(server, next)?, "the reboots have not stopped");
+
+    server.shell(advice.split_once("destroyed: ").context("the advice has a command")?.1)?;
+    await_shutdown(ctx, next)?;
+    next.start()?;
+    ctx.until("the next agent takes pods again", 120, || Ok((!is_cordoned(server, next)?).then_some(())))
 }

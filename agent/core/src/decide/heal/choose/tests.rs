@@ -51,6 +51,7 @@ fn node(n: u8, server: bool) -> NodeSeen {
         identity: Some(id(n).as_str().to_owned()),
         order: None,
         cordoned: false,
+        ready_changed_unix: None,
         server,
         deleting: false,
         addresses: vec![address(n)],
