@@ -89,8 +89,6 @@ resource "aws_autoscaling_group" "muster" {
   desired_capacity    = var.servers
   vpc_zone_identifier = local.subnets["server"]
   target_group_arns   = concat([aws_lb_target_group.api.arn], [for group in aws_lb_target_group.web : group.arn])
-  # An older Muster does not hand over to its successor.
-  suspended_processes = local.is_current ? [] : ["AZRebalance"]
 
   launch_template {
     id      = aws_launch_template.muster["server"].id
@@ -114,22 +112,16 @@ resource "aws_autoscaling_group" "muster" {
   }
 
   # A tenth of the group at a time, at least one machine. The new one arrives before the old one goes.
-  dynamic "instance_maintenance_policy" {
-    for_each = local.is_current ? [1] : []
-    content {
+  instance_maintenance_policy {
+    min_healthy_percentage = 100
+    max_healthy_percentage = 110
+  }
+  instance_refresh {
+    strategy = "Rolling"
+    preferences {
       min_healthy_percentage = 100
       max_healthy_percentage = 110
-    }
-  }
-  dynamic "instance_refresh" {
-    for_each = local.is_current ? [1] : []
-    content {
-      strategy = "Rolling"
-      preferences {
-        min_healthy_percentage = 100
-        max_healthy_percentage = 110
-        instance_warmup        = 300
-      }
+      instance_warmup        = 300
     }
   }
 
@@ -189,22 +181,16 @@ resource "aws_autoscaling_group" "workers" {
   }
 
   # A tenth of the group at a time, at least one machine. The new one arrives before the old one goes.
-  dynamic "instance_maintenance_policy" {
-    for_each = local.is_current ? [1] : []
-    content {
+  instance_maintenance_policy {
+    min_healthy_percentage = 100
+    max_healthy_percentage = 110
+  }
+  instance_refresh {
+    strategy = "Rolling"
+    preferences {
       min_healthy_percentage = 100
       max_healthy_percentage = 110
-    }
-  }
-  dynamic "instance_refresh" {
-    for_each = local.is_current ? [1] : []
-    content {
-      strategy = "Rolling"
-      preferences {
-        min_healthy_percentage = 100
-        max_healthy_percentage = 110
-        instance_warmup        = 60
-      }
+      instance_warmup        = 60
     }
   }
 
@@ -220,7 +206,7 @@ resource "aws_autoscaling_group" "workers" {
 
 # Muster completes the hooks with these two names. As initial_lifecycle_hook, they would replace an existing group.
 resource "aws_autoscaling_lifecycle_hook" "launch" {
-  for_each = toset(local.is_current ? keys(local.groups) : [])
+  for_each = local.groups
 
   name                   = "muster-launch"
   autoscaling_group_name = local.group_names[each.key]
@@ -230,7 +216,7 @@ resource "aws_autoscaling_lifecycle_hook" "launch" {
 }
 
 resource "aws_autoscaling_lifecycle_hook" "terminate" {
-  for_each = toset(local.is_current ? keys(local.groups) : [])
+  for_each = local.groups
 
   name                   = "muster-terminate"
   autoscaling_group_name = local.group_names[each.key]

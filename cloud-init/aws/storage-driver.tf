@@ -2,7 +2,7 @@
 locals {
   manifests = "/var/lib/rancher/k3s/server/manifests"
 
-  has_driver = coalesce(var.storage_driver, local.began_with_driver && local.is_current)
+  has_driver = coalesce(var.storage_driver, local.began_with_driver)
   # k3s makes local-path the default class, and the group deletes those volumes with their machines. The file keeps
   # k3s from installing it. A cluster that has the class keeps it.
   has_local_path     = coalesce(var.local_path, !local.has_driver && !local.began_with_driver)
@@ -98,11 +98,4 @@ resource "aws_iam_role_policy" "volumes" {
       },
     ]
   })
-
-  lifecycle {
-    precondition {
-      condition     = local.is_current
-      error_message = "The driver needs the provider IDs of Muster 0.4.0 or later. Set program or image_is_current."
-    }
-  }
 }

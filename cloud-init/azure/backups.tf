@@ -39,7 +39,7 @@ resource "terraform_data" "keep_backups" {
 
 locals {
   has_own_store  = can(regex("(?m)^\\s*(backup\\.)?bucket\\s*=", var.settings))
-  stores_backups = coalesce(var.backups, local.installs_program && !local.has_own_store)
+  stores_backups = coalesce(var.backups, !local.has_own_store)
   backup_bucket  = "az://${azurerm_storage_account.backups.name}/${azurerm_storage_container.backups.name}"
 
   backup_settings = local.stores_backups ? [

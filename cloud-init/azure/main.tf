@@ -93,12 +93,12 @@ resource "azurerm_linux_virtual_machine_scale_set" "muster" {
       load_balancer_backend_address_pool_ids = each.key == "server" ? [azurerm_lb_backend_address_pool.servers.id] : []
     }
   }
-  # A server approves the notice when it has handed over. An older Muster lets the time run out.
+  # A server approves the notice when it has handed over.
   dynamic "termination_notification" {
     for_each = each.key == "server" ? [1] : []
     content {
       enabled = true
-      timeout = local.is_current ? "PT15M" : "PT5M"
+      timeout = "PT15M"
     }
   }
   dynamic "spot_restore" {
@@ -121,10 +121,6 @@ resource "azurerm_linux_virtual_machine_scale_set" "muster" {
     precondition {
       condition     = length(local.ssh_keys) > 0
       error_message = "Azure demands a public SSH key. Set ssh_keys."
-    }
-    precondition {
-      condition     = local.is_current || !local.has_workers
-      error_message = "Workers need Muster 0.4.0 or later to find the servers. Set program or image_is_current."
     }
     precondition {
       condition     = local.installs_program || var.image != null

@@ -10,12 +10,6 @@ variable "image" {
   default     = null
 }
 
-variable "image_is_current" {
-  description = "Without program: whether the image has Muster 0.4.0 or later. An older one would reject the newer settings"
-  type        = bool
-  default     = false
-}
-
 variable "servers" {
   description = "Number of servers"
   type        = number
@@ -109,7 +103,7 @@ variable "ssh_key" {
 }
 
 variable "backups" {
-  description = "Store backups in the module's bucket, which needs Muster 0.5.0 or later. Default: yes with program or without image, unless settings names a bucket"
+  description = "Store backups in the module's bucket. Default: yes, unless settings names a bucket"
   type        = bool
   default     = null
 }

@@ -26,7 +26,7 @@ resource "google_storage_bucket_iam_member" "backups" {
 
 locals {
   has_own_store  = can(regex("(?m)^\\s*(backup\\.)?bucket\\s*=", var.settings))
-  stores_backups = coalesce(var.backups, local.installs_program && !local.has_own_store)
+  stores_backups = coalesce(var.backups, !local.has_own_store)
 
   backup_settings = local.stores_backups ? [
     "backup.bucket = \"gs://${google_storage_bucket.backups.name}/backups\"",

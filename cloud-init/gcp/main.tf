@@ -94,7 +94,7 @@ resource "google_compute_instance_group_manager" "muster" {
 }
 
 resource "google_compute_health_check" "arrived" {
-  count = local.has_workers && local.is_current ? 1 : 0
+  count = local.has_workers ? 1 : 0
 
   name                = "${var.name}-arrived"
   check_interval_sec  = 30
@@ -128,7 +128,7 @@ resource "google_compute_instance_group_manager" "workers" {
     }
   }
   update_policy {
-    type                  = local.is_current ? "PROACTIVE" : "OPPORTUNISTIC"
+    type                  = "PROACTIVE"
     minimal_action        = "REPLACE"
     max_surge_fixed       = 1
     max_unavailable_fixed = 0

@@ -62,7 +62,7 @@ resource "google_compute_instance_group_manager" "pools" {
     }
   }
   update_policy {
-    type                  = local.is_current ? "PROACTIVE" : "OPPORTUNISTIC"
+    type                  = "PROACTIVE"
     minimal_action        = "REPLACE"
     max_surge_fixed       = 1
     max_unavailable_fixed = 0

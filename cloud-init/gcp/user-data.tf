@@ -2,7 +2,6 @@
 locals {
   roles          = toset(local.has_workers ? ["server", "worker"] : ["server"])
   has_workers    = var.workers > 0 || length(var.pools) > 0
-  is_current     = local.installs_program || var.image_is_current
   program_sha256 = var.program == null ? "" : filesha256(var.program)
 
   # Only the modules in a release's archive have this file. It tells the scripts where that release's programs are.
@@ -17,8 +16,10 @@ locals {
     ],
     var.k3s_version == null ? [] : ["k3s.version = \"${var.k3s_version}\""],
     role == "worker" ? ["role = \"agent\""] : [],
-    local.is_current ? ["healing.forget-agents-s = 3600"] : [],
-    local.is_current || local.has_workers || length(local.zones) > 1 ? ["discovery.gcp.find = \"label:muster-cluster=${var.name}\""] : [],
+    [
+      "healing.forget-agents-s = 3600",
+      "discovery.gcp.find = \"label:muster-cluster=${var.name}\"",
+    ],
     role == "server" ? local.backup_settings : [],
   ) }
 

@@ -1,7 +1,6 @@
 # Adds this deployment's values to user-data.yaml, which is generated.
 locals {
   roles          = toset(var.workers > 0 || length(var.pools) > 0 ? ["server", "worker"] : ["server"])
-  is_current     = local.installs_program || var.image_is_current
   program_sha256 = var.program == null ? "" : filesha256(var.program)
 
   # Only the modules in a release's archive have this file. It tells the scripts where that release's programs are.
@@ -17,9 +16,11 @@ locals {
     ],
     var.k3s_version == null ? [] : ["k3s.version = \"${var.k3s_version}\""],
     role == "worker" ? ["role = \"agent\""] : [],
-    local.is_current ? ["healing.forget-agents-s = 3600"] : [],
-    # The zone and the provider ID, from the metadata service.
-    local.is_current ? ["discovery.hetzner.find = \"none\""] : [],
+    [
+      "healing.forget-agents-s = 3600",
+      # The zone and the provider ID, from the metadata service.
+      "discovery.hetzner.find = \"none\"",
+    ],
     role == "server" ? local.backup_settings : [],
   ) }
 

@@ -10,12 +10,6 @@ variable "image" {
   default     = null
 }
 
-variable "image_is_current" {
-  description = "Without program: whether the image has Muster 0.4.0 or later. An older one would reject the newer settings"
-  type        = bool
-  default     = false
-}
-
 variable "servers" {
   description = "Number of servers"
   type        = number
