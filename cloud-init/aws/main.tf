@@ -77,7 +77,7 @@ resource "aws_launch_template" "muster" {
     }
     precondition {
       condition     = length(local.subnets[each.key]) > 0
-      error_message = "No zone of the default VPC offers the machine type ${each.value.types[0]}. Choose another."
+      error_message = "None of the cluster's zones offers the machine type ${each.value.types[0]}. Choose another type, or set subnets."
     }
   }
 }

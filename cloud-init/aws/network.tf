@@ -11,21 +11,6 @@ data "aws_subnets" "default" {
   }
 }
 
-data "aws_subnet" "default" {
-  for_each = toset(var.subnets == null ? data.aws_subnets.default.ids : [])
-  id       = each.key
-}
-
-data "aws_ec2_instance_type_offerings" "zones" {
-  for_each = local.groups
-
-  location_type = "availability-zone"
-  filter {
-    name   = "instance-type"
-    values = each.value.types
-  }
-}
-
 data "aws_subnet" "balancer" {
   count = length(local.balancer_subnets)
   id    = local.balancer_subnets[count.index]
@@ -36,21 +21,6 @@ data "aws_vpc" "this" {
 }
 
 locals {
-  default_subnets = { for subnet in data.aws_subnet.default : subnet.availability_zone => subnet.id }
-  # Not every zone has every machine type.
-  offering_zones = { for key in keys(local.groups) : key => sort(setintersection(
-    keys(local.default_subnets),
-    data.aws_ec2_instance_type_offerings.zones[key].locations,
-  )) }
-  # A volume stays in its zone. With no more zones than servers, each zone keeps a machine.
-  volume_zones = slice(local.offering_zones["server"], 0, min(3, length(local.offering_zones["server"])))
-  zones = { for key, zones in local.offering_zones : key => [
-    for zone in zones : zone if !local.has_driver || contains(local.volume_zones, zone)
-  ] }
-  subnets = { for key in keys(local.groups) : key => (
-    var.subnets == null ? [for zone in local.zones[key] : local.default_subnets[zone]] : var.subnets
-  ) }
-
   all_subnets      = var.subnets == null ? sort(data.aws_subnets.default.ids) : var.subnets
   balancer_subnets = var.balancer_subnets == null ? local.all_subnets : var.balancer_subnets
   subnets_by_zone  = { for subnet in data.aws_subnet.balancer : subnet.availability_zone => subnet.id... }

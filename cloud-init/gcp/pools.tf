@@ -40,6 +40,8 @@ resource "terraform_data" "pools" {
 resource "google_compute_instance_group_manager" "pools" {
   for_each = merge([for name in keys(var.pools) : {
     for index, zone in local.zones : "${name}/${zone}" => { group = "pool-${name}", zone = zone, size = local.shares["pool-${name}"][index] }
+    # Few zones have GPUs, so a pool gets no group in a zone where it has no machine.
+    if index < max(1, var.pools[name].workers)
   }]...)
 
   name               = "${var.name}-${each.value.group}"
