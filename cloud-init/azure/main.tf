@@ -93,9 +93,9 @@ resource "azurerm_linux_virtual_machine_scale_set" "muster" {
       load_balancer_backend_address_pool_ids = each.key == "server" ? [azurerm_lb_backend_address_pool.servers.id] : []
     }
   }
-  # A server approves the notice when it has handed over.
+  # A machine approves the notice when it has left the cluster. Azure refuses the notice for spot machines.
   dynamic "termination_notification" {
-    for_each = each.key == "server" ? [1] : []
+    for_each = each.value.spot ? [] : [1]
     content {
       enabled = true
       timeout = "PT15M"
