@@ -28,7 +28,7 @@ resource "google_compute_instance_template" "muster" {
   disk {
     source_image = coalesce(var.image, "ubuntu-os-cloud/ubuntu-2404-lts-amd64")
     disk_size_gb = var.disk_gb
-    disk_type    = "pd-balanced"
+    disk_type    = local.boot_disk_types[each.key]
   }
   network_interface {
     subnetwork = data.google_compute_subnetwork.this.self_link
@@ -44,6 +44,13 @@ resource "google_compute_instance_template" "muster" {
       preemptible                 = true
       automatic_restart           = false
       instance_termination_action = "STOP"
+    }
+  }
+  dynamic "scheduling" {
+    for_each = each.value.spot || local.can_migrate[each.key] ? [] : [1]
+    content {
+      on_host_maintenance = "TERMINATE"
+      automatic_restart   = true
     }
   }
 
