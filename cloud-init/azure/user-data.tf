@@ -23,11 +23,12 @@ locals {
     role == "server" ? local.backup_settings : [],
   ) }
 
+  # A shell reads these lines.
   script_variables = { for role in local.roles : role => [
     "program_sha256='${local.program_sha256}'",
     "program_url='${join("", azurerm_storage_blob.program[*].url)}'",
     "download_with=download_private",
-    "secret='https://${basename(var.vault)}.vault.azure.net/secrets/${local.token_secrets[role]}'",
+    "secret='https://${replace(basename(var.vault), "'", "'\\''")}.vault.azure.net/secrets/${local.token_secrets[role]}'",
   ] }
 
   user_data = { for key, group in local.groups : key => join("\n", ["#cloud-config", yamlencode({

@@ -24,9 +24,10 @@ locals {
     role == "server" ? local.backup_settings : [],
   ) }
 
+  # A shell reads these lines.
   script_variables = { for role in local.roles : role => [
     "program_sha256='${local.program_sha256}'",
-    "program_url='${var.program_url}'",
+    "program_url='${replace(var.program_url, "'", "'\\''")}'",
   ] }
 
   tokens = { server = var.token, worker = var.worker_token }

@@ -66,12 +66,18 @@ variable "founding" {
   description = "auto for the first apply; never from then on"
   type        = string
   default     = "auto"
+  validation {
+    condition     = contains(["auto", "never"], var.founding)
+    error_message = "founding is auto or never."
+  }
 }
 
 locals {
   example = file("${path.module}/user-data.yaml")
   k3s     = var.k3s_version == null ? "" : "\n      k3s.version = \"${var.k3s_version}\""
   founded = replace(local.example, "servers = 3", "servers = 3\n      founding = \"${var.founding}\"${local.k3s}")
+  # It becomes part of a YAML block, which a line with less indentation would end.
+  token = indent(6, trimspace(var.token))
 }
 
 resource "openstack_compute_servergroup_v2" "muster" {
@@ -89,7 +95,7 @@ resource "openstack_compute_instance_v2" "muster" {
   availability_zone = length(var.zones) > 0 ? element(var.zones, count.index) : null
   # The user-data comes by a drive and not only by the metadata service.
   config_drive = true
-  user_data    = replace(local.founded, "<replace this line: the output of muster token new>", var.token)
+  user_data    = replace(local.founded, "<replace this line: the output of muster token new>", local.token)
   network {
     uuid        = var.network
     fixed_ip_v4 = "10.0.0.1${count.index + 1}"
