@@ -14,7 +14,6 @@ import subprocess
 import sys
 import tempfile
 import traceback
-import unittest.mock
 import urllib.request
 from pathlib import Path
 
@@ -36,24 +35,21 @@ OWN_IMAGE = "/subscriptions/1/resourceGroups/shop/providers/Microsoft.Compute/im
 CLOUDS = ["aws", "gcp", "azure", "hetzner", "openstack"]
 # New subscriptions cannot order the first B series, or a D series before v4.
 AZURE_OPEN_SIZES = r"Standard_(B\w+_v[2-9]|D\w+_v[4-9])"
-RELEASE_0_4 = "b2f0af2f"
 RELEASE_0_5 = "19546a38"
 RELEASE_0_7 = "4b81c0c4"
+RELEASE_0_8 = "ef61e902"
 SSH_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIB8eHRwbGhkYFxYVFBMSERAPDg0MCwoJCAcGBQQDAgEA me@example.org"
 OPTIONAL_INPUTS = {"k3s_version": "v1.36.3", "storage_driver": True, "web_cidrs": ["0.0.0.0/0"], "ssh_keys": [SSH_KEY]}
 POOLS = {
     "pools": {"db": {"workers": 1, "type": "m5.large", "spot": False}, "gpu": {"workers": 2, "type": "g4dn.xlarge", "spot": True}},
     "settings": '[pools.db]\n[pools.gpu]\ntaints = ["gpu=true:NoSchedule"]',
 }
-# What a state of 0.4.0 has with another value. The provider changes it in place, or the module ignores the change.
-CHANGED_SINCE_0_4 = {
+# What a state of 0.8.0 has with another value. None of these changes replaces a server.
+CHANGED_SINCE_0_8 = {
     "google_compute_instance_template": {"metadata"},
-    "azurerm_linux_virtual_machine_scale_set": {"custom_data", "zones", "sku", "boot_diagnostics"},
-    "google_service_account": {"description"},
-    "azurerm_user_assigned_identity": {"tags"},
-    "azurerm_lb": {"frontend_ip_configuration"},
-    "azurerm_role_definition": {"name"},
-    "hcloud_server": {"user_data", "location"},
+    "google_compute_instance_group_manager": {"auto_healing_policies", "update_policy"},
+    "azurerm_linux_virtual_machine_scale_set": {"custom_data", "termination_notification"},
+    "hcloud_server": {"user_data"},
 }
 # moto reports fixed values for these, whatever it was given.
 WRONG_IN_MOTO = {
@@ -116,10 +112,17 @@ def list_mocked_clouds():
     return ["gcp", "azure", "hetzner"] if has_hcloud else ["gcp", "azure"]
 
 
-def export_0_4(cloud):
-    run("git", "archive", f"--output={work}/0.4.tar", RELEASE_0_4, f"cloud-init/{cloud}")
-    shutil.unpack_archive(work / "0.4.tar", work / "0.4")
-    return work / "0.4/cloud-init" / cloud
+def export(release, cloud):
+    directory = Path(tempfile.mkdtemp(dir=work))
+    run("git", "archive", f"--output={directory}/module.tar", release, f"cloud-init/{cloud}")
+    shutil.unpack_archive(directory / "module.tar", directory)
+    return directory / "cloud-init" / cloud
+
+
+def reset_aws():
+    """Returns the stock image of an empty account."""
+    urllib.request.urlopen(f"http://{moto_address}/moto-api/reset", data=b"")
+    return publish_stock_image()
 
 
 def client(service):
@@ -144,11 +147,18 @@ def publish_stock_image():
 
 
 def create_subnets():
-    """Two subnets in one zone, of which a load balancer accepts only one."""
+    """The first zone has two subnets, of which a load balancer accepts only one."""
     ec2 = client("ec2")
     vpc = ec2.create_vpc(CidrBlock="10.77.0.0/16")["Vpc"]["VpcId"]
-    create = lambda cidr: ec2.create_subnet(VpcId=vpc, CidrBlock=cidr, AvailabilityZone=REGION + "a")
-    return [create(cidr)["Subnet"]["SubnetId"] for cidr in ["10.77.1.0/24", "10.77.2.0/24"]]
+    create = lambda number, zone: ec2.create_subnet(VpcId=vpc, CidrBlock=f"10.77.{number}.0/24", AvailabilityZone=REGION + zone)
+    return [create(number, zone)["Subnet"]["SubnetId"] for number, zone in enumerate("aabc")]
+
+
+def list_zones(stack):
+    """The last letters of each group's zones."""
+    subnets = {one["SubnetId"]: one["AvailabilityZone"][-1] for one in client("ec2").describe_subnets()["Subnets"]}
+    zones = {one["AutoScalingGroupName"]: {subnets[subnet] for subnet in one["VPCZoneIdentifier"].split(",")} for one in list_groups()}
+    return {key: "".join(sorted(zones[name])) for key, name in json.loads(stack.tofu("output", "-json", "groups")).items()}
 
 
 def the_examples_are_valid():
@@ -164,18 +174,19 @@ def google_and_azure_store_backups():
         applies = Applies(
             load(cloud),
             cloud,
-            place | {"image": OWN_IMAGE, "image_is_current": True},
+            place | {"image": OWN_IMAGE},
             place | {"program": args.muster, "settings": '[backup]\nbucket = "own"'},
             place | {"program": args.muster, "restore": "ask"},
             place | {"program": args.muster},
         )
-        older_image, own_store, asking, state = applies.succeeded()
+        own_image, own_store, asking, state = applies.succeeded()
 
         assert asking.machine("server").settings["backup"]["restore"] == "ask"
-        assert state.machine("server").settings["backup"] == {"bucket": state.outputs["bucket"] + "/backups", "restore": "latest"}
-        for machine in [state.machine("worker"), older_image.machine("server"), own_store.machine("server")]:
+        for one in [state, own_image]:
+            assert one.machine("server").settings["backup"] == {"bucket": state.outputs["bucket"] + "/backups", "restore": "latest"}
+        for machine in [state.machine("worker"), own_store.machine("server")]:
             assert "backup" not in machine.settings
-        assert older_image.outputs["bucket"] == state.outputs["bucket"]
+        assert own_image.resources.keys() == {address for address in state.resources if ".program" not in address}
 
         if cloud == "azure":
             assert "azurerm_storage_container.backups" in applies.survivors, applies.survivors
@@ -311,16 +322,19 @@ def hetzner_takes_every_input():
     assert after == [one | {"delete_protection": False, "rebuild_protection": False} for one in before]
 
 
-def states_of_0_4_keep_their_resources():
+def states_of_0_8_keep_their_resources():
     for cloud in list_mocked_clouds():
-        inputs = PLACE[cloud] | {"program": args.muster, "workers": 1}
-        (old,) = Applies(Module(export_0_4(cloud)), cloud, inputs).succeeded()
+        inputs = PLACE[cloud] | {"image": OWN_IMAGE} | ({"program_url": ""} if cloud == "hetzner" else {})
+        # With a custom image, 0.8.0 refused workers on Azure.
+        inputs |= {"program": args.muster} | POOLS if cloud == "azure" else {"workers": 1}
+        (old,) = Applies(Module(export(RELEASE_0_8, cloud)), cloud, inputs).succeeded()
         (new,) = Applies(load(cloud), cloud, inputs).succeeded()
 
         for address, before in old.resources.items():
-            after = new.resources.get(address) or new.resources[f"{address}[0]"]
-            changed = {key for key in before if before[key] != after[key]}
-            assert changed <= CHANGED_SINCE_0_4.get(address.split(".")[0], set()), (address, changed)
+            changed = {key for key in before if before[key] != new.resources[address][key]}
+            # The provider makes up the ID of each terraform_data.
+            allowed = {"id"} if address.startswith("terraform_data") else CHANGED_SINCE_0_8.get(address.split(".")[0], set())
+            assert changed <= allowed, (address, changed)
 
 
 def an_azure_stack_of_0_5_keeps_its_server_type():
@@ -352,11 +366,8 @@ def only_a_new_stack_changes_its_default_storage():
 
 
 def an_aws_stack_of_0_7_keeps_its_storage():
-    urllib.request.urlopen(f"http://{moto_address}/moto-api/reset", data=b"")
-    publish_stock_image()
-    run("git", "archive", f"--output={work}/0.7.tar", RELEASE_0_7, "cloud-init/aws")
-    shutil.unpack_archive(work / "0.7.tar", work / "0.7")
-    old = Module(work / "0.7/cloud-init/aws")
+    reset_aws()
+    old = Module(export(RELEASE_0_7, "aws"))
     old.set(program=args.muster)
     old.apply()
 
@@ -384,6 +395,36 @@ def google_and_azure_create_pools():
         assert cloud != "gcp" or [one["target_size"] for one in state.list("google_compute_instance_group_manager.pools")] == [1, 2]
 
 
+def azure_gives_notice_to_all_but_spot_machines():
+    (state,) = Applies(load("azure"), "azure", POOLS | {"program": args.muster, "workers": 1}).succeeded()
+
+    notices = {one["name"]: [notice["timeout"] for notice in one["termination_notification"]] for one in state.list("azurerm_linux_virtual_machine_scale_set")}
+    assert notices == {"muster": ["PT15M"], "muster-pool-db": ["PT15M"], "muster-pool-gpu": [], "muster-worker": []}, notices
+
+
+def google_gets_templates_that_fit_the_machine_types():
+    expected = {
+        "e2-medium": ([], "pd-balanced"),
+        "g1-small": ([], "pd-balanced"),
+        "n4-standard-2": ([], "hyperdisk-balanced"),
+        "g2-standard-4": (["TERMINATE"], "pd-balanced"),
+        "a2-highgpu-1g": (["TERMINATE"], "pd-balanced"),
+        "g4-standard-48": (["TERMINATE"], "hyperdisk-balanced"),
+        "c3-standard-192-metal": (["TERMINATE"], "hyperdisk-balanced"),
+    }
+    pools = {kind[:2]: {"workers": 1, "type": kind, "spot": False} for kind in expected}
+    zones = ["europe-west1-b", "europe-west1-c", "europe-west1-d"]
+    inputs = {"program": args.muster, "zones": zones, "pools": pools, "settings": "".join(f"[pools.{name}]\n" for name in pools)}
+    (state,) = Applies(load("gcp"), "gcp", inputs).succeeded()
+
+    found = {
+        one["machine_type"]: ([rule["on_host_maintenance"] for rule in one["scheduling"]], one["disk"][0]["disk_type"])
+        for one in state.list("google_compute_instance_template")
+    }
+    assert found == expected, found
+    assert {one["zone"] for one in state.list("google_compute_instance_group_manager.pools")} == {zones[0]}
+
+
 def check_pool(machine, name):
     assert machine.files["/etc/muster/conf.d/25-pool.toml"]["content"] == f'pool = "{name}"'
     assert machine.settings["role"] == "agent" and "backup" not in machine.settings
@@ -391,13 +432,10 @@ def check_pool(machine, name):
 
 
 def an_aws_stack_of_0_7_keeps_its_workers_next_to_new_pools():
-    urllib.request.urlopen(f"http://{moto_address}/moto-api/reset", data=b"")
-    publish_stock_image()
+    reset_aws()
     for name in ["/muster/token", "/muster/worker-token"]:
         client("ssm").put_parameter(Name=name, Type="SecureString", Value="unused")
-    run("git", "archive", f"--output={work}/pools.tar", RELEASE_0_7, "cloud-init/aws")
-    shutil.unpack_archive(work / "pools.tar", work / "pools")
-    old = Module(work / "pools/cloud-init/aws")
+    old = Module(export(RELEASE_0_7, "aws"))
     old.set(program=args.muster, workers=1)
     old.apply()
 
@@ -435,7 +473,7 @@ def the_module_applies_with_only_a_program():
     assert "Warning" not in output, output[-2000:]
     assert Machine(describe_machines()[0]["user_data"]).list_manifests()[0]["spec"]["chart"] == "aws-ebs-csi-driver"
     assert [list_hooks(group) for group in list_groups()] == [["muster-launch", "muster-terminate"]] * 2
-    assert [sorted(group["AvailabilityZones"]) for group in list_groups()] == [[REGION + "a", REGION + "b"]] * 2
+    assert list_zones(module) == {"server": "ab", "worker": "a"}, list_zones(module)
 
 
 def nothing_is_open_to_the_world():
@@ -532,43 +570,64 @@ def the_module_is_destroyed():
     assert not list_groups() and not client("s3").list_buckets()["Buckets"]
 
 
-def apply_released(old):
-    """The released modules fail on a launch that the group has retried, so their state is made without one."""
-    with unittest.mock.patch.object(AutoScalingResponse, "describe_scaling_activities", lambda call: ActionResult({"Activities": []})):
-        old.apply()
+def an_aws_group_gets_no_more_zones_than_machines():
+    reset_aws()
+    stack = Module("cloud-init/aws")
+    stack.set(program=args.muster, server_type="m5.large", subnets=create_subnets(), workers=3, **POOLS)
+    stack.apply()
+
+    # The third zone lacks the workers' type.
+    assert list_zones(stack) == {"server": "abc", "worker": "ab", "pool-db": "a", "pool-gpu": "ab"}, list_zones(stack)
 
 
-def a_released_state_keeps_its_machines():
-    urllib.request.urlopen(f"http://{moto_address}/moto-api/reset", data=b"")
-    group = client("ec2").create_security_group(GroupName="own", Description="own")["GroupId"]
-    released = {"image": publish_stock_image(), "subnets": create_subnets(), "security_groups": [group], "founding": "never"}
-    old = Module("tests/terraform/released")
-    old.set(**released)
-    apply_released(old)
-
-    old.load("cloud-init/aws")
-    for more in [{}, {"program": args.muster, "workers": 1}]:
-        old.set(**released, **more)
-        changes = {one["address"]: one["change"] for one in old.plan()}
-        assert not [address for address, change in changes.items() if "delete" in change["actions"]], changes.keys()
-        # The released program completes no hook, so nothing may wait for it or replace its machines.
-        assert bool(changes["aws_autoscaling_group.muster"]["after"]["instance_refresh"]) == bool(more)
-        assert any("lifecycle_hook" in address for address in changes) == bool(more)
-
-
-def an_aws_state_of_0_4_keeps_its_machines():
-    urllib.request.urlopen(f"http://{moto_address}/moto-api/reset", data=b"")
-    publish_stock_image()
-    source = export_0_4("aws")
+def an_aws_stack_of_0_8_keeps_its_machines_and_their_zones():
+    reset_aws()
+    source = export(RELEASE_0_8, "aws")
     # New first-boot scripts start a refresh. Nothing else may.
     shutil.copy("cloud-init/aws/user-data.yaml", source)
     old = Module(source)
-    old.set(program=args.muster)
-    apply_released(old)
+    pools = {"db": {"workers": 1, "type": "m5.large"}, "web": {"workers": 1, "max_workers": 4, "type": "m5.large"}}
+    old.set(program=args.muster, server_type="m5.large", pools=pools, settings="[pools.db]\n[pools.web]")
+    old.apply()
+    # A refresh has taken one pool to the last zone, and an autoscaler has spread the other.
+    for key, zones in {"pool-db": "c", "pool-web": "bc"}.items():
+        move_machines(f"muster-{key}", zones)
 
     old.load("cloud-init/aws")
     changes = {one["address"]: one["change"]["actions"] for one in old.plan()}
     assert not [address for address, actions in changes.items() if "delete" in actions or "launch_template" in address], changes
+    old.apply()
+    assert list_zones(old) == {"server": "abc", "pool-db": "c", "pool-web": "bc"}, list_zones(old)
+
+    move_machines("muster-pool-db", "")
+    old.apply()
+    assert list_zones(old)["pool-db"] == "c"
+
+
+def move_machines(name, zones):
+    """Leaves one machine with this name in each zone. The group's own machines only lose the name, or moto would replace them."""
+    ec2 = client("ec2")
+    for reservation in ec2.describe_instances(Filters=[{"Name": "tag:Name", "Values": [name]}])["Reservations"]:
+        ec2.delete_tags(Resources=[one["InstanceId"] for one in reservation["Instances"]], Tags=[{"Key": "Name"}])
+    tags = [{"Key": "Name", "Value": name}, {"Key": "muster-cluster", "Value": "muster"}]
+    for subnet in ec2.describe_subnets()["Subnets"]:
+        if subnet["AvailabilityZone"][-1] in zones:
+            ec2.run_instances(MinCount=1, MaxCount=1, SubnetId=subnet["SubnetId"], TagSpecifications=[{"ResourceType": "instance", "Tags": tags}])
+
+
+def an_aws_stack_of_0_8_with_a_custom_image_gains_backups():
+    old = Module(export(RELEASE_0_8, "aws"))
+    old.set(image=reset_aws())
+    old.apply()
+
+    old.load("cloud-init/aws")
+    assert not [one["address"] for one in old.plan() if "delete" in one["change"]["actions"]]
+    old.apply()
+
+    server = Machine(describe_machines()[0]["user_data"])
+    assert server.settings["backup"]["bucket"] == old.tofu("output", "-raw", "bucket") + "/backups"
+    assert server.list_manifests()[0]["spec"]["chart"] == "aws-ebs-csi-driver"
+    assert [list_hooks(group) for group in list_groups()] == [["muster-launch", "muster-terminate"]]
 
 
 CHECKS = [
@@ -579,7 +638,9 @@ CHECKS = [
     azure_takes_every_input,
     hetzner_takes_every_input,
     google_and_azure_create_pools,
-    states_of_0_4_keep_their_resources,
+    azure_gives_notice_to_all_but_spot_machines,
+    google_gets_templates_that_fit_the_machine_types,
+    states_of_0_8_keep_their_resources,
     an_azure_stack_of_0_5_keeps_its_server_type,
     only_a_new_stack_changes_its_default_storage,
     the_module_applies_with_only_a_program,
@@ -588,8 +649,9 @@ CHECKS = [
     aws_takes_every_input,
     the_rendered_user_data_boots,
     the_module_is_destroyed,
-    a_released_state_keeps_its_machines,
-    an_aws_state_of_0_4_keeps_its_machines,
+    an_aws_group_gets_no_more_zones_than_machines,
+    an_aws_stack_of_0_8_keeps_its_machines_and_their_zones,
+    an_aws_stack_of_0_8_with_a_custom_image_gains_backups,
     an_aws_stack_of_0_7_keeps_its_storage,
     an_aws_stack_of_0_7_keeps_its_workers_next_to_new_pools,
 ]
@@ -598,6 +660,7 @@ parser = argparse.ArgumentParser()
 for option in ["--plugins", "--muster", "--lab", "--k3s"]:
     parser.add_argument(option, required=True, type=os.path.abspath)
 parser.add_argument("--charts", type=os.path.abspath, help="a directory with the storage drivers' unpacked charts")
+parser.add_argument("--only", action="append", help="run only the checks with this word in their name")
 parser.add_argument("--skip", action="append", default=[], help="leave out the checks with this word in their name")
 args = parser.parse_args()
 
@@ -619,7 +682,10 @@ os.environ.update(
     no_proxy="127.0.0.1",
 )
 
-chosen = [check for check in CHECKS if not any(word in check.__name__ for word in args.skip)]
+is_named = lambda check, words: any(word in check.__name__ for word in words)
+chosen = [check for check in CHECKS if is_named(check, args.only or [""]) and not is_named(check, args.skip)]
+if not chosen:
+    sys.exit("no check has such a name")
 failed = 0
 with tempfile.TemporaryDirectory() as directory:
     work = Path(directory)
