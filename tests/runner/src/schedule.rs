@@ -98,7 +98,7 @@ fn describe_earlier_result(run: &Run, stage: &Stage) -> Option<String> {
     let results = run.results();
     // These stages continue by scenario, and there may be new ones.
     let has_scenarios = matches!(stage.load, Load::Hosts | Load::WaitingHosts | Load::RealHosts);
-    if has_scenarios || !results.is_settled(stage.name, None, &run.commit) {
+    if has_scenarios || stage.is_never_settled || !results.is_settled(stage.name, None, &run.commit) {
         return None;
     }
     let record = results.find(stage.name, None)?;

@@ -7,13 +7,10 @@ use std::time::UNIX_EPOCH;
 use anyhow::{Result, ensure};
 
 use crate::job::{Job, UNOPTIMISED};
-use crate::machine::{ask, command, is_root, succeeds};
-use crate::options::{Extent, variable};
+use crate::machine::{ask, command, is_root};
+use crate::options::variable;
 use crate::results::Outcome;
 
-const CARGO_DENY: &str = "0.20.2";
-/// The checksums of what cargo-deny has judged last.
-const JUDGED: &str = "tests/deny.sum";
 const CHECKS: &[&str] = &[
     "tests/scripts/check-docs",
     "tests/scripts/check-first-boot",
@@ -123,27 +120,6 @@ pub fn docs(job: &Job) -> Result<()> {
 pub fn rustdoc(job: &Job) -> Result<()> {
     let mut doc = command("cargo doc --locked --workspace --no-deps --keep-going");
     job.execute(doc.env("RUSTDOCFLAGS", "-D warnings"))
-}
-
-pub fn deny(job: &Job) -> Result<()> {
-    let is_asked_for = job.run.options.extent >= Extent::Nightly || !job.run.options.only.is_empty();
-    if !is_asked_for && succeeds(&format!("sha256sum --check --status {JUDGED}")) {
-        return job.log(&format!("judged already: {JUDGED}"));
-    }
-
-    if !succeeds("cargo deny --version") {
-        // Unoptimised, it is built in a third of the time, and still judges in seconds.
-        job.execute_line(&format!("cargo install cargo-deny --locked --debug --version {CARGO_DENY}"))?;
-    }
-    job.execute_line("cargo deny --locked check bans licenses sources")?;
-    fs::write(JUDGED, job.read(&mut command("sha256sum Cargo.lock deny.toml"))? + "\n")?;
-
-    // cargo-deny has the same exit code for an advisory and for a failed download.
-    let advisories = job.execute_line("timeout 120 cargo deny --locked check advisories");
-    if advisories.is_err() && !job.read_log()?.contains("advisories FAILED") {
-        return job.record(Some("advisories"), Outcome::Skipped, "their database cannot be reached");
-    }
-    advisories
 }
 
 pub fn mutants(job: &Job) -> Result<()> {

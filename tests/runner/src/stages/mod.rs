@@ -1,6 +1,7 @@
 //! The table of stages. A new stage is a function and a row.
 
 mod code;
+mod deny;
 pub mod lab;
 mod manual;
 mod packages;
@@ -26,8 +27,8 @@ pub const STAGES: &[Stage] = &[
         .about("cargo test without root or a network, and then the tests that need more"),
     Stage::new("docs", When::Always, code::docs)
         .about("keys, commands and links in docs/; the unit's sandbox; scripts; names; every test can fail"),
-    Stage::new("deny", When::Always, code::deny)
-        .about("licences, banned crates, sources and advisories; by day only when the packages have changed"),
+    Stage::new("deny", When::Always, deny::judge).never_settled()
+        .about("licences, banned crates, sources and advisories"),
     Stage::new("manual", When::Ci, manual::build).needs(&[Need::MdBook])
         .about("the manual is built as a site in target/manual, and its links are checked"),
     Stage::new("build", When::Always, code::build)
@@ -93,12 +94,14 @@ pub struct Stage {
     pub load: Load,
     /// Without one of these it is skipped.
     pub needs: &'static [Need],
+    /// Whether its result can change while the code does not, so that `--everything` plays it every time.
+    pub is_never_settled: bool,
     pub play: fn(&Job) -> Result<()>,
 }
 
 impl Stage {
     const fn new(name: &'static str, when: When, play: fn(&Job) -> Result<()>) -> Self {
-        Self { name, about: "", when, load: Load::Other, needs: &[], play }
+        Self { name, about: "", when, load: Load::Other, needs: &[], is_never_settled: false, play }
     }
 
     const fn about(self, about: &'static str) -> Self {
@@ -111,6 +114,10 @@ impl Stage {
 
     const fn needs(self, needs: &'static [Need]) -> Self {
         Self { needs, ..self }
+    }
+
+    const fn never_settled(self) -> Self {
+        Self { is_never_settled: true, ..self }
     }
 }
 
