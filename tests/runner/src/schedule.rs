@@ -77,6 +77,9 @@ fn play(run: &Run, stage: &Stage, priority: Priority) -> Result<String> {
     } else {
         (Outcome::Passed, String::new())
     };
+    for (part, why) in job.read_log()?.lines().filter_map(parse_skipped) {
+        job.record(Some(part), Outcome::Skipped, why)?;
+    }
     job.record(None, outcome, &why)?;
 
     let mut line = format!("{:<4} {:<12} {:5} s", outcome.word(), stage.name, began.elapsed().as_secs());
@@ -91,6 +94,11 @@ fn check_parts(job: &Job) -> Result<()> {
     let failed = job.run.results().parts_of(job.stage, Outcome::Failed).len();
     ensure!(failed == 0, "{failed} of its parts failed");
     Ok(())
+}
+
+/// A script or a scenario that leaves out a check prints `skipped: WHAT, WHY`.
+fn parse_skipped(line: &str) -> Option<(&str, &str)> {
+    line.strip_prefix("skipped: ")?.split_once(", ")
 }
 
 /// `None` if the stage must be played.

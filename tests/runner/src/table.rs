@@ -36,6 +36,14 @@ pub fn render(results: &Results, scenarios: &[Scenario]) -> String {
         lists.entry(title).or_default().push(stage.name);
     }
 
+    for record in results.records.iter().filter(|record| record.outcome == Outcome::Skipped) {
+        let is_scenario = scenarios.iter().any(|scenario| scenario.name == record.name());
+        if record.part.is_some() && !is_scenario {
+            let title = format!("Checks of the stage `{}` {}", record.stage, describe(Some(record)));
+            lists.entry(title).or_default().push(record.name());
+        }
+    }
+
     let commits: BTreeSet<&str> = results.records.iter().map(|record| record.commit.as_str()).collect();
     let commits = Vec::from_iter(commits).join(", ");
     let mut text =
@@ -88,5 +96,16 @@ mod tests {
         for row in ["| x | 3 | 1 | 1 |", "**failed** | `heal` |", "not played to the end | `new` |"] {
             assert!(text.contains(row), "{text}");
         }
+    }
+
+    #[test]
+    fn a_check_that_a_passed_stage_left_out_is_listed() {
+        let mut results = Results::default();
+        results.add(record(Outcome::Skipped, "deny", Some("advisories"))).unwrap();
+        results.add(record(Outcome::Passed, "deny", None)).unwrap();
+
+        let text = render(&results, &[]);
+
+        assert!(text.contains("`deny` skipped (a\treason) | `advisories` |"), "{text}");
     }
 }

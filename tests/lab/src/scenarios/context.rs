@@ -136,6 +136,13 @@ impl Context {
         self.facts.insert(name.to_owned(), value.into());
     }
 
+    /// Says that a check is left out, in the line that `tests/run` counts as skipped.
+    pub fn skip(&self, what: &str, why: &str) {
+        // One write, because other scenarios print at the same time.
+        let line = format!("skipped: {what}, {why}\n");
+        eprint!("{line}");
+    }
+
     /// Notes how long ago something began, in seconds to the tenth.
     pub fn fact_seconds(&mut self, name: &str, since: Instant) {
         self.fact(name, json!((since.elapsed().as_secs_f64() * 10.0).round() / 10.0));
