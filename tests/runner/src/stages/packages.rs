@@ -9,12 +9,14 @@ use crate::job::Job;
 use crate::machine::{ask, command, has_program, is_root, succeeds};
 
 /// Programs with their packages in Debian.
-const PROGRAMS: [(&str, &str); 6] = [
+const PROGRAMS: [(&str, &str); 7] = [
     // It judges the unit's sandbox.
     ("systemd-analyze", "systemd"),
     ("shellcheck", "shellcheck"),
     // The tests of the first boot call it.
     ("curl", "curl"),
+    // It judges the example for a network boot. This package starts no service.
+    ("dnsmasq", "dnsmasq-base"),
     // All tests get a network of their own.
     ("ip", "iproute2"),
     // The client of external databases is tested against real ones.
