@@ -1,4 +1,4 @@
-"""The checks of tests/terraform/run. It ends with `N passed, N failed`."""
+"""The checks of tests/terraform/run. It ends with `N passed, N failed, N skipped`."""
 
 import argparse
 import base64
@@ -70,6 +70,10 @@ AutoScalingResponse.describe_scaling_activities = lambda call: ActionResult(
 )
 # moto has no refreshes.
 AutoScalingResponse.start_instance_refresh = lambda call: ActionResult({"InstanceRefreshId": "1"})
+
+
+class Skipped(Exception):
+    pass
 
 
 def run(*command, cwd=None, env=None):
@@ -217,7 +221,7 @@ def check_storage_driver(server, on_host_network):
     objects = server.list_manifests()
     for chart in [one["spec"] for one in objects if one["kind"] == "HelmChart"]:
         if not args.charts:
-            return print(f"note {chart['chart']} was not rendered: there is no --charts")
+            return print(f"skipped: the chart {chart['chart']}, it needs --charts")
         source = Path(args.charts, chart["chart"])
         assert yaml.safe_load((source / "Chart.yaml").read_text())["version"].lstrip("v") == chart["version"]
         (work / "values.json").write_text(chart["valuesContent"])
@@ -298,7 +302,7 @@ def azure_takes_every_input():
 
 def hetzner_takes_every_input():
     if "hetzner" not in list_mocked_clouds():
-        return print("note Hetzner's module was only linted: its provider is missing")
+        raise Skipped("it needs Hetzner's provider")
     store = {"backup_store": {"bucket": "shop", "endpoint": "https://s3.example.org"}, "backup_key": {"id": "key-id", "secret": "key-secret"}}
     state = apply_every_input("hetzner", ssh_keys=["me"], storage_token="api-token", **store)
 
@@ -686,15 +690,18 @@ is_named = lambda check, words: any(word in check.__name__ for word in words)
 chosen = [check for check in CHECKS if is_named(check, args.only or [""]) and not is_named(check, args.skip)]
 if not chosen:
     sys.exit("no check has such a name")
-failed = 0
+failed = skipped = 0
 with tempfile.TemporaryDirectory() as directory:
     work = Path(directory)
     for check in chosen:
         try:
             check()
             print("ok  ", check.__name__.replace("_", " "))
+        except Skipped as why:
+            skipped += 1
+            print(f"skipped: {check.__name__.replace('_', ' ')}, {why}")
         except Exception:
             failed += 1
             print("FAIL", check.__name__.replace("_", " "), traceback.format_exc())
-print(f"{len(chosen) - failed} passed, {failed} failed")
+print(f"{len(chosen) - failed - skipped} passed, {failed} failed, {skipped} skipped")
 sys.exit(1 if failed else 0)
