@@ -170,7 +170,10 @@ mod tests {
     fn the_flags_choose_stages_in_the_order_of_the_table() {
         for (line, expected) in [
             ("", "packages format clippy test docs deny build lab real"),
-            ("--ci", "packages format clippy test docs deny manual build model sim lab lab-rotating real"),
+            (
+                "--ci",
+                "packages format clippy test docs deny manual modules build model sim lab lab-rotating real",
+            ),
             ("--only fuzz,docs --only format --skip docs", "format fuzz"),
         ] {
             assert_eq!(stages_of(line, false).unwrap(), expected);

@@ -31,6 +31,8 @@ pub const STAGES: &[Stage] = &[
         .about("licences, banned crates, sources and advisories"),
     Stage::new("manual", When::Ci, manual::build).needs(&[Need::MdBook])
         .about("the manual is built as a site in target/manual, and its links are checked"),
+    Stage::new("modules", When::Ci, services::modules).needs(&[Need::Terraform])
+        .about("the user-data of the Terraform modules, without their providers"),
     Stage::new("build", When::Always, code::build)
         .about("every program, where the stages above have not compiled it"),
     Stage::new("model", When::Ci, simulator::model).load(Load::Computing)
@@ -167,6 +169,7 @@ pub enum Need {
     Images,
     Micromamba,
     MdBook,
+    Terraform,
 }
 
 impl Need {
@@ -178,6 +181,7 @@ impl Need {
             Self::Images => variable("MUSTER_LAB_IMAGES").is_some(),
             Self::Micromamba => has_program("micromamba"),
             Self::MdBook => has_program("mdbook") || has_program("micromamba"),
+            Self::Terraform => ["tofu", "terraform", "micromamba"].into_iter().any(has_program),
         }
     }
 
@@ -189,6 +193,7 @@ impl Need {
             Self::Images => "k3s's images: MUSTER_LAB_IMAGES=DIR",
             Self::Micromamba => "micromamba for its tools",
             Self::MdBook => "mdbook, or micromamba to install it",
+            Self::Terraform => "tofu or terraform, or micromamba to install one",
         }
     }
 }

@@ -9,7 +9,7 @@ use super::lab;
 use super::packages::{install_by_apt, install_by_micromamba};
 use super::systems::{LAB, MUSTER, STAND_IN, run_script};
 use crate::job::{Job, UNOPTIMISED};
-use crate::machine::{command, search_path, wrap};
+use crate::machine::{command, has_program, search_path, wrap};
 use crate::options::variable;
 
 const CEPH_GATEWAY: &str = "/usr/bin/radosgw";
@@ -67,6 +67,18 @@ pub fn other_stores(job: &Job) -> Result<()> {
     lab.env("MUSTER_LAB_CEPH", CEPH_GATEWAY);
     // The program of the tests is not optimised, and would take long over the gigabyte of store-memory.
     lab::play(job, "store-seaweedfs,store-azurite,store-ceph,store-fake-gcs", &mut lab)
+}
+
+pub fn modules(job: &Job) -> Result<()> {
+    let tools = job.run.target.join("module-tools");
+    let installed = ["tofu", "terraform"].into_iter().find(|name| has_program(name));
+    let tofu = installed.map_or_else(|| tools.join("bin/tofu"), PathBuf::from);
+    if installed.is_none() && !tofu.exists() {
+        install_by_micromamba(job, &tools, &["opentofu=1.11"])?;
+    }
+
+    job.execute(Command::new(&tofu).args(["fmt", "-check", "-diff", "-recursive", "cloud-init"]))?;
+    job.execute(command("tests/terraform/user-data").arg(tofu))
 }
 
 pub fn terraform(job: &Job) -> Result<()> {
