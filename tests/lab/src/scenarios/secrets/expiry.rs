@@ -5,6 +5,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 
 use crate::host::Host;
+use crate::lab::Lab;
 use crate::scenarios::Scenario;
 use crate::scenarios::context::Context;
 use crate::scenarios::healing::heal::role;
@@ -13,8 +14,12 @@ use crate::scenarios::upgrades::ageing::add_agent;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("certificates-expired", "the certificates of a running server and agent expire, and both return without a command", expired).long(),
-    Scenario::new("ca-ends", "a CA with ten days left is reported, and restarts nothing; after its renewal a machine joins and a backup restores", ca_ends)
+    Scenario::new("ca-warning", "a CA with ten days left is reported, and restarts nothing", |ctx| start_with_ending_ca(ctx).map(drop))
         .long()
+        .real_only("it gives k3s its own CAs"),
+    Scenario::new("ca-ends", "a CA with ten days left is renewed; then a machine joins and a backup restores", renew_ca)
+        .long()
+        .with_variable(ROTATE_CA)
         .real_only("the stand-in has no rotate-ca"),
     Scenario::new("api-certificate", "the names of 500 former servers in the API's certificate are reported, and the manual's steps drop them", shrink_api_certificate)
         .long()
@@ -28,6 +33,8 @@ k3s kubectl -n kube-system patch secret k3s-serving --type=json -p \
 sleep 10
 k3s kubectl -n kube-system annotate secret k3s-serving listener.cattle.io/static-"#;
 
+/// Names a copy of k3s's `rotate-default-ca-certs.sh`.
+const ROTATE_CA: &str = "MUSTER_LAB_ROTATE_CA";
 const DATA: &str = "/var/lib/rancher/k3s";
 
 /// Signs a client certificate again, so that it ends now. k3s signs for whole days only.
@@ -65,8 +72,8 @@ fn expired(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-fn ca_ends(ctx: &mut Context) -> Result<()> {
-    let mut lab = ctx.cluster().without_muster().unwatched().start()?;
+fn start_with_ending_ca(ctx: &mut Context) -> Result<Lab> {
+    let lab = ctx.cluster().without_muster().unwatched().start()?;
     let server = lab.hosts[0].clone();
     server.booted(ctx.limit(30))?;
     server.shell(&format!(
@@ -83,12 +90,15 @@ fn ca_ends(ctx: &mut Context) -> Result<()> {
     ensure!(finding(&server, "certificate-ends")?.is_none(), "a CA counts as a leaf");
     let log = server.shell("muster log")?;
     ensure!(!log.contains("restart"), "k3s was restarted for a CA: {log}");
+    Ok(lab)
+}
 
-    let Some(script) = std::env::var_os("MUSTER_LAB_ROTATE_CA") else {
-        ctx.fact("renewal", "not tried: MUSTER_LAB_ROTATE_CA is not set");
-        return Ok(());
-    };
-    server.write("/run/rotate.sh", std::fs::read(script).context("MUSTER_LAB_ROTATE_CA")?)?;
+fn renew_ca(ctx: &mut Context) -> Result<()> {
+    let script = std::fs::read(std::env::var_os(ROTATE_CA).context(ROTATE_CA)?).context(ROTATE_CA)?;
+    let mut lab = start_with_ending_ca(ctx)?;
+    let server = lab.hosts[0].clone();
+
+    server.write("/run/rotate.sh", script)?;
     server.shell(&format!(
         "bash /run/rotate.sh >/dev/null && k3s certificate rotate-ca --path={DATA}/server/rotate-ca \
          && rm -r {DATA}/server/rotate-ca && systemctl restart k3s"
