@@ -70,7 +70,7 @@ impl<'a> Reader<'a> {
         let mut output = String::new();
         for step in self.steps.drain(..count).collect::<Vec<_>>() {
             if step.commands.starts_with("curl ") && !self.runs_pods {
-                ctx.fact("skipped", "requests to the application: they need a real k3s, and --images");
+                ctx.skip("the tutorial's requests to the application", "they need a real k3s, and --images");
                 continue;
             }
             output = self.play(ctx, &step).with_context(|| format!("{heading}: {}", step.commands))?;
