@@ -14,7 +14,7 @@ const CONFIG_MAPS: &str = "api/v1/namespaces/kube-system/configmaps";
 
 pub(super) fn check(ctx: &mut Context, site: &Site) -> Result<()> {
     if !ctx.binaries.real {
-        ctx.fact("pod", "not checked, because the stand-in runs no pods");
+        ctx.skip("the pod of trust-boundaries", "the stand-in runs no pods");
         return Ok(());
     }
     let server = &site.server;
