@@ -78,7 +78,7 @@ fn follow(ctx: &mut Context, server: &Host, page: &str) -> Result<()> {
 
 fn keep_own_gateway_api(ctx: &mut Context, server: &Host) -> Result<()> {
     if !server.shell("k3s --version")?.contains("v1.36.") {
-        ctx.fact("gateway_api", "not tried: only the upgrade from v1.36 brings that chart");
+        ctx.skip("the Gateway API in guides", "only the upgrade from v1.36 brings that chart");
         return Ok(());
     }
     let schema = json!({ "openAPIV3Schema": { "type": "object" } });
