@@ -167,14 +167,13 @@ impl Group<'_> {
             self.say(&line);
             self.played.push(line);
 
+            let skip = |why| self.ctx.skip(&format!("the group's step {:?}", step.kind), why);
             match step.kind {
-                Kind::NewK3s if !self.can_upgrade() => self.say("  skipped: it needs --next-k3s"),
-                Kind::NewMuster if self.options.next_muster.is_none() => {
-                    self.say("  skipped: it needs --next-muster")
-                }
-                Kind::Leak if !self.ctx.binaries.real => self.say("  skipped: it needs a real k3s"),
+                Kind::NewK3s if !self.can_upgrade() => skip("it needs --next-k3s"),
+                Kind::NewMuster if self.options.next_muster.is_none() => skip("it needs --next-muster"),
+                Kind::Leak if !self.ctx.binaries.real => skip("it needs a real k3s"),
                 Kind::LocalVolume if !self.has_local_path() => {
-                    self.say("  skipped: it needs the images of the site and of local-path")
+                    skip("it needs the images of the site and of local-path")
                 }
                 _ => self.play_and_verify(step)?,
             }
