@@ -69,6 +69,9 @@ fn cluster(ctx: &mut Context) -> Result<Lab> {
         return Ok(lab);
     }
     write(ctx, &server, "first")?;
+    if ctx.binaries.real && ctx.binaries.images.is_empty() {
+        ctx.skip("the volumes in damage-*", "they need --images");
+    }
     for host in lab.hosts.iter().filter(|_| !ctx.binaries.images.is_empty()) {
         let claim = json!({
             "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": { "name": host.name },
@@ -446,6 +449,8 @@ fn replaced(ctx: &mut Context) -> Result<()> {
         })?;
         ensure!(!said.contains("traefik"), "an add-on that is disabled counts: {said}");
         ctx.fact("add_ons", said);
+    } else if ctx.binaries.real {
+        ctx.skip("the add-ons in damage-replaced", "they need --images");
     }
 
     let (failing, broken) = (with_role(&lab, "server")?, Instant::now());
