@@ -233,6 +233,8 @@ fn ends_leak(ctx: &mut Context) -> Result<()> {
         ctx.until("the site is created", 60, || Ok(pods::apply(&server, &site::build_objects()).ok()))?;
         let visitor = Visitor::start(&lab.net(), Some(ADDRESS), HealthCheck::Connect)?;
         ctx.until("the site answers", 180, || Ok(visitor.is_served().then_some(())))?;
+    } else {
+        ctx.skip("the add-ons and the site of memory-leak", "they need --images");
     }
     let states = server.shell("k3s kubectl get pods -A -o json")?;
     let flaw = ["Evicted", "OOMKilled", "Insufficient memory"].into_iter().find(|flaw| states.contains(flaw));
