@@ -67,6 +67,15 @@ impl LifeArgs {
         let time = Duration::from_secs(self.minutes * 60);
         let mut ctx = Context::new(&binaries, &rootfs, format!("s{}-life", std::process::id()), seed);
         let has_add_ons = has_images && !self.only_service_lb;
+        if !has_images {
+            ctx.skip("the names and volumes of life", "they need --images");
+        }
+        if !binaries.can_serve_site() {
+            ctx.skip("the site of life", "it needs the images of the ingress");
+        }
+        if !can_upgrade {
+            ctx.skip("the upgrade of life", "it needs --next-k3s");
+        }
         let report = runner::play(&format!("life-{seed}"), &mut ctx, false, |ctx| {
             life::run(ctx, schedule, time, has_add_ons)
         });
