@@ -177,7 +177,7 @@ impl Need {
         match self {
             Self::Root => is_root(),
             Self::X86 => cfg!(target_arch = "x86_64"),
-            Self::RealK3s => variable("MUSTER_LAB_K3S").is_some(),
+            Self::RealK3s => variable("MUSTER_LAB_K3S").is_some_and(|k3s| k3s != "stand-in"),
             Self::Images => variable("MUSTER_LAB_IMAGES").is_some(),
             Self::Micromamba => has_program("micromamba"),
             Self::MdBook => has_program("mdbook") || has_program("micromamba"),
