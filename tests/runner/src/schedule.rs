@@ -74,6 +74,8 @@ fn play(run: &Run, stage: &Stage, priority: Priority) -> Result<String> {
         job.log(&format!("{error:#}"))?;
         println!("{}\nThe whole output: {}", describe_failure(&job)?, job.log_path.display());
         (Outcome::Failed, format!("{error:#}"))
+    } else if stage.load.has_scenarios() && run.results().parts_of(stage.name, Outcome::Passed).is_empty() {
+        (Outcome::Skipped, "none of its scenarios could run".to_owned())
     } else {
         (Outcome::Passed, String::new())
     };
@@ -104,9 +106,11 @@ fn parse_skipped(line: &str) -> Option<(&str, &str)> {
 /// `None` if the stage must be played.
 fn describe_earlier_result(run: &Run, stage: &Stage) -> Option<String> {
     let results = run.results();
-    // These stages continue by scenario, and there may be new ones.
-    let has_scenarios = matches!(stage.load, Load::Hosts | Load::WaitingHosts | Load::RealHosts);
-    if has_scenarios || stage.is_never_settled || !results.is_settled(stage.name, None, &run.commit) {
+    // Stages with scenarios continue by scenario, and there may be new ones.
+    if stage.load.has_scenarios()
+        || stage.is_never_settled
+        || !results.is_settled(stage.name, None, &run.commit)
+    {
         return None;
     }
     let record = results.find(stage.name, None)?;

@@ -161,6 +161,12 @@ pub enum Load {
     Other,
 }
 
+impl Load {
+    pub fn has_scenarios(self) -> bool {
+        matches!(self, Self::Hosts | Self::WaitingHosts | Self::RealHosts)
+    }
+}
+
 #[derive(Debug, Clone, Copy)]
 pub enum Need {
     Root,
