@@ -1,6 +1,7 @@
 //! The stages that judge the code without booting a host.
 
 use std::fs;
+use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
 
@@ -54,6 +55,20 @@ pub fn test(job: &Job) -> Result<()> {
     let ignored = choose_ignored(job)
         .and_then(|names| job.execute(job.cargo(&tests).args(["--", "--ignored", "--exact"]).args(names)));
     plain.and(ignored)
+}
+
+/// Runs chosen tests, of which at least one must pass. Cargo succeeds if a filter matches nothing.
+pub fn run_chosen_tests(job: &Job, tests: &mut Command) -> Result<()> {
+    let before = count_passed(&job.read_log()?);
+    job.execute(tests)?;
+    ensure!(count_passed(&job.read_log()?) > before, "the last command ran no test");
+    Ok(())
+}
+
+fn count_passed(log: &str) -> u64 {
+    let results =
+        log.lines().filter_map(|line| line.strip_prefix("test result: ok. ")?.split_once(" passed"));
+    results.filter_map(|(count, _)| count.parse::<u64>().ok()).sum()
 }
 
 fn can_anybody_run_tests(job: &Job) -> bool {
@@ -130,4 +145,18 @@ pub fn mutants(job: &Job) -> Result<()> {
 
 pub fn fuzz(job: &Job) -> Result<()> {
     job.execute_line("tests/fuzz/run --seconds 60")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_filter_that_matches_nothing_passes_no_test() {
+        let none = "test result: ok. 0 passed; 0 failed; 0 ignored; 0 measured; 31 filtered out\n";
+        let two = "test result: ok. 2 passed; 0 failed; 0 ignored; 0 measured; 29 filtered out\n";
+
+        assert_eq!(count_passed(&none.repeat(3)), 0);
+        assert_eq!(count_passed(&[none, two, none].concat()), 2);
+    }
 }

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use anyhow::Result;
 
+use super::code::run_chosen_tests;
 use super::lab;
 use super::packages::{install_by_apt, install_by_micromamba};
 use super::systems::{LAB, MUSTER, STAND_IN, run_script};
@@ -19,7 +20,7 @@ pub fn store(job: &Job) -> Result<()> {
     // Each script starts moto around the unit tests that the other stages have compiled.
     let tests = job.cargo(&format!("test {UNOPTIMISED} --lib --"));
     for script in ["tests/store/run", "tests/clouds/check-aws"] {
-        job.execute(wrap(Command::new(&python).arg(script), &tests))?;
+        run_chosen_tests(job, wrap(Command::new(&python).arg(script), &tests))?;
     }
 
     // The SDKs have an environment of their own, because awscli and moto each choose a botocore.
@@ -33,7 +34,7 @@ pub fn store(job: &Job) -> Result<()> {
 
     let mut compare =
         job.cargo(&format!("test {UNOPTIMISED} --lib -- cloud::tests::vendors --include-ignored"));
-    job.execute(compare.env("MUSTER_CLOUD_RECORDINGS", recordings))
+    run_chosen_tests(job, compare.env("MUSTER_CLOUD_RECORDINGS", recordings))
 }
 
 /// Installs packages into a virtual environment, and returns its Python.

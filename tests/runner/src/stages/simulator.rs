@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 
+use super::code::run_chosen_tests;
 use crate::job::{Job, Priority};
 use crate::options::Share;
 use crate::results::Outcome;
@@ -62,7 +63,7 @@ pub fn model(job: &Job) -> Result<()> {
 
 pub fn share_of_turn(job: &Job) -> Result<()> {
     build_and_test(job, "muster-sim")?;
-    job.execute(&mut job.cargo(&format!("test {OPTIMISED} --test gossip -- --ignored")))?;
+    run_chosen_tests(job, &mut job.cargo(&format!("test {OPTIMISED} --test gossip -- --ignored")))?;
     play_fixed_seeds(job, Share::of_turn(job.run.turn, 10))?;
     simulate(job, "--years 10 --machines 240")?;
     CONTROLS.iter().try_for_each(|control| simulate(job, control))
@@ -96,7 +97,7 @@ pub fn fresh(job: &Job) -> Result<()> {
 fn build_and_test(job: &Job, program: &str) -> Result<()> {
     // With a test, the crates have the features that tests give them, so nothing is compiled twice.
     job.execute(&mut job.cargo(&format!("build {OPTIMISED} --bin {program} --test gossip")))?;
-    job.execute(&mut job.cargo(&format!("test {OPTIMISED} --bin {program}")))
+    run_chosen_tests(job, &mut job.cargo(&format!("test {OPTIMISED} --bin {program}")))
 }
 
 fn play_fixed_seeds(job: &Job, share: Share) -> Result<()> {
