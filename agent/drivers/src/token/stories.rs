@@ -84,8 +84,9 @@ impl Story for World {
         vec![story(None), story(Some(Stage::Known))]
     }
 
-    fn is_effect(_: &str) -> bool {
-        true
+    /// The requests for the token count, too. A failed read of the API is no failure of a step.
+    fn is_effect(call: &str) -> bool {
+        !call.starts_with("GET /api")
     }
 
     fn prepare(&mut self, outside: &mut Outside, record: &mut Record) {
