@@ -81,6 +81,12 @@ fn find_remembered_winner(record: &Record) -> Option<&LineagePosition> {
     (is_other_cluster || own.compare(remembered) == Precedence::Theirs).then_some(remembered)
 }
 
+/// Whether the ledger says that this machine's cluster yields to one from which a restore has separated it.
+pub(super) fn yields_after_restore(record: &Record) -> bool {
+    let winner_and_own = find_remembered_winner(record).zip(record.certificate.as_ref());
+    winner_and_own.is_some_and(|(winner, own)| winner.cluster != own.cluster_id)
+}
+
 /// `None` unless a cluster serves from which a restore has separated this machine's.
 pub fn find_rivalry(record: &Record, peers: &PeerView) -> Option<Rivalry> {
     let own = &record.certificate.as_ref()?.cluster_id;
@@ -130,8 +136,16 @@ fn find_new_use_period(seen: &Observed, settings: &Settings) -> Option<UsePeriod
     }
     // If both clusters boot together, the one that was used last gets time to start.
     let is_winner_starting = list_live_servers(seen, Precedence::Theirs).next().is_some();
-    let delay = if is_winner_starting { settings.healing.grace.max(SETTLING_TIME) } else { SETTLING_TIME };
+    let may_have_winner = is_winner_starting || is_address_with_stranger(seen, &certificate.cluster_id);
+    let delay = if may_have_winner { settings.healing.grace.max(SETTLING_TIME) } else { SETTLING_TIME };
     (seen.age(since.prevailing) >= delay).then(|| period(Some(seen.heal.now_unix)))
+}
+
+/// Whether a machine outside the cluster holds the floating address. It may be a server of a cluster that gossip has
+/// yet to find, which can take a minute.
+fn is_address_with_stranger(seen: &Observed, cluster: &ClusterId) -> bool {
+    let is_member = |mac| seen.peers.live_in(cluster).any(|claim| claim.traffic.mac == Some(mac));
+    seen.condition.address_holder.is_some_and(|mac| !is_member(mac))
 }
 
 /// The cluster to remember as prevailing. Nothing is remembered until both clusters have served at the same time.

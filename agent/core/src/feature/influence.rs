@@ -28,6 +28,8 @@ pub struct Condition {
     pub has_token_leaked: bool,
     /// The backups on its disk. `None` if it keeps none.
     pub backups: Option<BackupClaim>,
+    /// The MAC address of another machine that holds the floating address.
+    pub address_holder: Option<[u8; 6]>,
     /// The instances whose state must be looked up in the cloud.
     pub instances_to_look_up: Vec<Instance>,
     /// The PVCs whose only copy is on a node's own disk, by that node. `None` unless this server has listed them.

@@ -18,7 +18,9 @@ use muster_core::config::{Engine, Settings};
 use muster_core::decide::UnitSeen;
 use muster_core::decide::heal::DrillTarget;
 use muster_core::decide::precedence::is_outranked;
-use muster_core::feature::{Checkpoint, ClaimPart, Feature, Hold, Situation, View, WAITING_TICK, Work};
+use muster_core::feature::{
+    Checkpoint, ClaimPart, Condition, Feature, Hold, Situation, View, WAITING_TICK, Work,
+};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
 use muster_core::types::{CollectMap, Known, Phase, Rule, Why};
@@ -54,6 +56,10 @@ impl Feature for Address {
 
         steps.extend(Duty::ALL.into_iter().filter_map(|duty| choose_fallback_step(seen, settings, duty)));
         Work::of(steps)
+    }
+
+    fn report_condition(&self, condition: &mut Condition) {
+        condition.address_holder = self.floating.and_then(|address| address.holder);
     }
 
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {

@@ -264,7 +264,7 @@ impl Server {
         for _ in 0..60 {
             let (now, seen) = (self.seen.now, &mut self.seen);
             let prevails = !is_outranked(&seen.record, &seen.peers);
-            let yields = find_rivalry(&seen.record, &seen.peers) == Some(Rivalry::Yields);
+            let yields = yields_after_restore(&seen.record);
             let heal = heal_of(seen);
             heal.now_unix = now_unix;
             track_since(&mut heal.since.prevailing, now, prevails);
@@ -365,4 +365,30 @@ fn after_a_partition_a_restore_prevails_unless_it_has_only_presumed_the_loss() {
         winner.reboot();
         expect_winner(&mut winner, &mut loser);
     }
+}
+
+#[test]
+fn a_cluster_that_finds_its_address_taken_is_not_in_use_while_gossip_looks_for_the_holder() {
+    let mut original = Server::of(&Cluster::original(), 5);
+    let mut copy = Server::of(&Cluster::from_file(), 4);
+    original.serve(NOON);
+    copy.seen.condition.address_holder = Some([2, 0, 0, 0, 0, 5]);
+    copy.serve(NOON);
+
+    expect_winner(&mut original, &mut copy);
+}
+
+#[test]
+fn the_winner_after_a_partition_stays_the_winner_if_it_reboots_as_soon_as_they_have_met() {
+    let mut original = Server::of(&Cluster::original(), 5);
+    let mut restored = Server::of(&Cluster::from_file(), 4);
+    original.serve(NOON);
+    restored.serve(NOON);
+    original.hear(&restored);
+    settle(&mut original.seen);
+
+    silence(&mut original.seen, 4, Duration::ZERO);
+    original.serve(NOON);
+    restored.reboot();
+    expect_winner(&mut restored, &mut original);
 }

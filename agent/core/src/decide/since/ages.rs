@@ -39,7 +39,7 @@ pub struct Since {
     pub certificate_expired: Option<Instant>,
     /// Since when this server serves, and no other cluster of its lineage prevails.
     pub prevailing: Option<Instant>,
-    /// Since when a cluster that prevails over this machine's serves next to it.
+    /// Since when this machine's cluster yields to one from which a restore has separated it.
     pub yielding: Option<Instant>,
     /// Whether the servers agreed on the keys for encrypting Secrets when the Nodes were last read.
     pub keys_agreed: bool,

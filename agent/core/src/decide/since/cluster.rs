@@ -14,7 +14,7 @@ use crate::decide::heal::{
     notice, still_counts_as_joining,
 };
 use crate::decide::observed::Observed;
-use crate::decide::precedence::{self, Rivalry};
+use crate::decide::precedence;
 use crate::decide::since::ages::Since;
 use crate::gossip::Peer;
 use crate::ledger::Data;
@@ -59,11 +59,7 @@ impl Since {
 
         let (record, peers) = (&*seen.record, &*seen.peers);
         track_since(&mut self.prevailing, now, seen.serves() && !precedence::is_outranked(record, peers));
-        track_since(
-            &mut self.yielding,
-            now,
-            precedence::find_rivalry(record, peers) == Some(Rivalry::Yields),
-        );
+        track_since(&mut self.yielding, now, precedence::yields_after_restore(record));
     }
 
     fn update_node_timers(&mut self, seen: &Observed, heal: &HealSeen) {
