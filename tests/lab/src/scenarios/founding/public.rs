@@ -65,7 +65,9 @@ fn join_after_choice(ctx: &mut Context) -> Result<()> {
     newcomer.start()?;
     lab.booted(std::slice::from_ref(&newcomer), ctx.limit(30))?;
     newcomer.shell(&format!("ip address add {ADDRESS}/24 dev host0"))?;
-    newcomer.write(conf::DROP_IN, format!("node-ip = \"{}\"\n", newcomer.address()))?;
+    // A machine with a public address does not scan its subnet.
+    let settings = format!("node-ip = \"{}\"\nseeds = [\"{}\"]\n", newcomer.address(), server.address());
+    newcomer.write(conf::DROP_IN, settings)?;
     newcomer.write_mode(conf::TOKEN_FILE, token, 0o600)?;
     newcomer.shell("systemctl restart --no-block muster")?;
 
