@@ -379,8 +379,8 @@ impl World {
             self.say(number, || format!("{}: {text}", plan.phase));
         }
         self.check_invariants();
-        // In an overlap, each procedure has its own operator.
-        if self.overlap.is_none() {
+        // In an overlap, each procedure has its own operator. Workers must manage without one.
+        if self.overlap.is_none() && self.workers.is_none() {
             self.obey(number);
         }
     }
