@@ -95,7 +95,7 @@ pub struct K3s {
     /// Whether pods' packets leave by the interface of the default route.
     pub(super) pods_by_route: bool,
     start_ordered_at: Option<Instant>,
-    /// When one of a rotated token's passwords was selected for k3s's files.
+    /// When this process selected a password for k3s's files that a running k3s may lack.
     password_chosen_at: Option<Instant>,
     pub(super) restarted_at: Option<Instant>,
     /// The running release and the staged one.
@@ -158,7 +158,8 @@ impl K3s {
             certificates: None,
             pods_by_route: false,
             start_ordered_at: None,
-            password_chosen_at: None,
+            // A worker has only one password, and gets another by a restart of Muster.
+            password_chosen_at: settings.token.cluster().is_none().then_some(Instant::ZERO),
             restarted_at: None,
             running: ReleaseSeen::default(),
             changed_settings: Vec::new(),
