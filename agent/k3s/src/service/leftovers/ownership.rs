@@ -25,11 +25,12 @@ const KUBELET_PROOFS: [&str; 3] = [
 const CRI_DIR: &str = "agent/containerd/io.containerd.grpc.v1.cri";
 /// What a kubelet creates in its directory, besides files that end in `_state`. Operators add others, such as
 /// `config.json` and `seccomp`.
-const KUBELET_ENTRIES: [&str; 7] = [
+const KUBELET_ENTRIES: [&str; 8] = [
     "pods",
     "plugins",
     "plugins_registry",
     "pod-resources",
+    "pods-api",
     "device-plugins",
     "checkpoints",
     "image_manager",
