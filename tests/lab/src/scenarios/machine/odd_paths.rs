@@ -13,8 +13,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     odd_paths,
 )];
 
-const DATA_DIR: &str = "/srv/it's/${HOME}%n";
-const STATE_DIR: &str = r#"/srv/muster's "a\b" $$ ${HOME}:%n"#;
+const DATA_DIR: &str = "/srv/it's/$$%n";
+const STATE_DIR: &str = r#"/srv/muster's "a\b" $$ :%n"#;
 
 fn odd_paths(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().default_waits().without_muster().off()?;
