@@ -243,6 +243,8 @@ async fn prepare_reboot(node: &impl DrainedNode, timeout: Duration) -> Result<Ve
         }
         operators::evict_awaited_replicas(node, &pods).await;
         if find_reboot_blocker(&pods).is_none() || Instant::now() >= deadline {
+            // Report a plain pod first, because an operator's pod may only be waiting for it.
+            pods.sort_by_key(|pod| pod.operated.is_some());
             return Ok(pods);
         }
         sleep(DRY_RUN_INTERVAL).await;

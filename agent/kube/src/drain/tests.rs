@@ -167,7 +167,7 @@ async fn a_pod_that_returns_or_is_slow_is_evicted_once_and_holds_no_reboot() {
 #[tokio::test(start_paused = true)]
 async fn a_reboot_that_cannot_happen_evicts_no_pod() {
     let machine =
-        Machine::with(&["web", "db-0", "db-1", "manager", "writer", "primary", "replica", "unlucky"]);
+        Machine::with(&["web", "primary", "replica", "db-0", "db-1", "manager", "writer", "unlucky"]);
     let held = "Kubernetes refuses to evict the pod n/db-0 and 3 more (The disruption budget needs it)";
     assert_eq!(machine.drain_for(Drain::Reboot).await, (Some(held.to_owned()), String::new()));
     assert_eq!(machine.cordoned_at.get().unwrap().elapsed(), TIMEOUT);
