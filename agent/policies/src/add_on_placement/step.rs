@@ -26,7 +26,7 @@ const POLICY: Write = Write {
         whole(&[Create, Update], "mutatingadmissionpolicybindings", "muster-add-on-placement"),
     ],
     purpose: Purpose {
-        why: "[k3s's add-ons stay off workers](security.md#k3ss-add-ons). The policy adds a node affinity and tolerations to their pods, and gives local-path's helper pods the service account `default`",
+        why: "[k3s's add-ons stay off workers](security.md#k3ss-add-ons). The policy adds a node affinity and tolerations to their pods, and gives local-path's helper pods the service account `default`. Its annotation `muster.internal/enforced-from` says which pods are older",
         stopped_by: "A node selector or node affinity of your own",
         how_to_undo: "Delete them after Muster has gone",
     },
@@ -49,7 +49,7 @@ const PODS: Write = Write {
         whole(&[Delete], "pods", "*/*"),
     ],
     purpose: Purpose {
-        why: "Earlier pods of those add-ons leave the workers, and get tolerations for new taints of the servers",
+        why: "Earlier pods of those add-ons leave the workers, and get tolerations for new taints of the servers. The annotation `muster.internal/moved-from` on a pod template starts the rolling restart",
         stopped_by: "A node selector or node affinity of your own",
         how_to_undo: "",
     },
