@@ -15,6 +15,8 @@ locals {
       nodeSelector    = { "node-role.kubernetes.io/control-plane" = "true" }
       # The chart has no value for the controller's network, and writes this one into the pod's spec without quotes.
       priorityClassName = "system-cluster-critical\n      hostNetwork: true"
+      # Muster blocks the metadata service for local users, and the chart's own user is one.
+      securityContext = { runAsNonRoot = false, runAsUser = 0, runAsGroup = 0, fsGroup = 0 }
     }
     # It reads the Node's provider ID, zone and region.
     node = { metadataSources = "kubernetes", enableWindows = false }
