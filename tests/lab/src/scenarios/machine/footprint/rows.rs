@@ -76,7 +76,9 @@ pub(super) const ROWS: &[Row] = &[
     row("It marks a cluster that has fast failover", IN_USE),
     // Kubernetes undoes it, as `cargo lab bench failover` checks.
     row("A dead machine's pods", End::Stays),
+    row("It identifies a worker", IN_USE),
     row("It gives all rights to the administrators", IN_USE),
+    row("It lists the kubeconfigs", IN_USE),
     row("It lists the identities", IN_USE),
     removed(
         "They say which volumes",
