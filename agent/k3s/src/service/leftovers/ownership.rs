@@ -74,7 +74,10 @@ impl Ownership {
         let flags = KubeletFlags::read(paths).ok();
         let configured = flags.as_ref().and_then(|flags| flags.last_value("root-dir"));
         let kubelet_dir = paths.root.join(configured.unwrap_or("var/lib/kubelet").trim_start_matches('/'));
-        let is_there = |proof: &&str| fs::known_there(&paths.data_dir.join(proof)).yes().is_some();
+        let is_there = |proof: &&str| {
+            let found = fs::known_there(&paths.data_dir.join(proof));
+            found.assume_absent("without a proof, the kubelet's files stay").is_some()
+        };
         Self {
             paths: paths.clone(),
             kubelet_dir: without_links(kubelet_dir),
