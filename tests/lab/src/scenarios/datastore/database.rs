@@ -244,7 +244,10 @@ pub(super) fn without_muster(ctx: &mut Context, kind: Kind) -> Result<()> {
     ensure!(one(ctx, "all start once the database is back", 60)? == uid, "another cluster after the start");
     ctx.fact_seconds("after_start_seconds", began);
 
-    let authority = probe::ca_hash(&lab.hosts[0]);
+    // k3s does not answer for a moment if it restarts, as it may after the loss of its Lease.
+    let read_authority =
+        |ctx: &Context| ctx.until("k3s shows its CA", 60, || Ok(probe::ca_hash(&lab.hosts[0])));
+    let authority = read_authority(ctx)?;
     let began = Instant::now();
     database.emptied()?;
     let other = ctx.until("an emptied database becomes a new cluster", 60, || {
@@ -252,7 +255,7 @@ pub(super) fn without_muster(ctx: &mut Context, kind: Kind) -> Result<()> {
         Ok(found.into_iter().find(|found| *found != uid))
     })?;
     ctx.fact_seconds("new_uid_seconds", began);
-    ensure!(other != uid && probe::ca_hash(&lab.hosts[0]) == authority, "the authority changed as well");
+    ensure!(other != uid && read_authority(ctx)? == authority, "the authority changed as well");
     // k3s stores the data only at its start, and restarts by itself only if it happens to lose a Lease.
     lab.hosts[0].shell("systemctl restart --no-block k3s")?;
     ctx.until("the bootstrap data is back", 60, || {
