@@ -95,6 +95,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::TokenRetired, FILES),
     (Rule::TokenChanging, FILES),
     (Rule::AccessNotUpdated, ACCESS),
+    (Rule::KubeconfigsUnrecorded, Outside("nobody asks for a kubeconfig in the simulator")),
     (Rule::MachineRemoved, ACCESS),
     (Rule::RebootDue, Restores),
     (Rule::RebootHeld, Outside("no pod holds a drain in the simulator")),
