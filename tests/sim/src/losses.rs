@@ -515,6 +515,12 @@ mod tests {
     }
 
     #[test]
+    fn a_rebooted_server_does_not_yield_to_the_last_claims_of_a_destroyed_cluster() {
+        let history = run(Script { kind: Kind::Losses, ..Script::of(535) });
+        assert!(history.violation.is_none() && !history.stuck, "{}", history.verdict());
+    }
+
+    #[test]
     fn an_automatic_restore_does_not_wait_for_the_copy_of_a_drill() {
         assert_clean(Loss::After(Deed::Drills));
     }

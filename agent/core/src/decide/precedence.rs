@@ -161,7 +161,11 @@ fn find_prevailing(seen: &Observed, settings: &Settings) -> Option<LineagePositi
 
 /// A server remembers a cluster that prevails over its own, for as long as that cluster's servers may return.
 fn find_prevailing_on_server(seen: &Observed, settings: &Settings) -> Option<LineagePosition> {
-    if let Some(prevailing_server) = find_server(&seen.record, &seen.peers, Precedence::Theirs) {
+    // Just after a start, the last claims of a destroyed cluster may look live, and they say that it is in use.
+    let has_gossip_settled = seen.age(seen.watch.muster_started_at) >= SETTLING_TIME;
+    if let Some(prevailing_server) = find_server(&seen.record, &seen.peers, Precedence::Theirs)
+        && (has_gossip_settled || compare(&seen.record, prevailing_server) == Precedence::Theirs)
+    {
         return lineage_position_of(prevailing_server);
     }
 
