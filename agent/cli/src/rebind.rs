@@ -12,6 +12,7 @@ use muster_core::status::Status;
 use muster_core::types::brief;
 use muster_kube::local_volumes::rebind::Rebind;
 use muster_kube::{KubeApi, NodeInfo};
+use muster_policies::stale_copies::is_provisioned;
 use muster_sys::edge::fs;
 use muster_sys::edge::http::Http;
 
@@ -85,8 +86,7 @@ pub(super) fn rebind(ctx: &Invocation, args: &RebindArgs) -> anyhow::Result<u8> 
     paragraph!("\nDone: the claim is bound to {}. If you have stopped its pod, start it again.", target.name);
     if plan.old_node != target.name {
         paragraph!(
-            "When you have checked the data, delete the directory on {0}, and run muster backup now on a server. A \
-             restore of an older backup onto new machines would use the copy on {0} again.",
+            "Run muster backup now on a server, and delete the old copy on {} when you have checked the data.",
             plan.old_node
         );
     }
@@ -134,6 +134,11 @@ fn describe(ClaimName { namespace, name }: &ClaimName, plan: &Rebind, target: &N
             "The directory on {} is not deleted, but whatever was written there after your copy stays behind.",
             plan.old_node
         );
+        if is_provisioned(&plan.directory) {
+            paragraph!(
+                "On a local disk, it gets the suffix .moved-TIME, so that no restore starts a pod on it."
+            );
+        }
     }
     if !target.taints.is_empty() {
         let keys = Vec::from_iter(target.taints.iter().map(|taint| taint.key.as_str()));

@@ -28,6 +28,7 @@ pub mod reboots;
 mod removals;
 pub mod revisions;
 mod secrets_key;
+mod stale_copies;
 mod stranded_pods;
 mod token;
 
@@ -53,6 +54,7 @@ pub fn list() -> DriverList {
         .with::<local_volumes::VolumeDriver>()
         .with::<add_ons::AddOnDriver>()
         .with::<add_on_placement::PlacementDriver>()
+        .with::<stale_copies::StaleCopyDriver>()
         .with::<stranded_pods::StrandedPodDriver>()
         .with::<pod_tests::PodTestDriver>()
         .with::<pruning::PruningDriver>()

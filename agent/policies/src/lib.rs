@@ -30,6 +30,7 @@ pub mod reboots;
 pub mod removals;
 pub mod revisions;
 pub mod secrets_key;
+pub mod stale_copies;
 pub mod stranded_pods;
 #[cfg(test)]
 mod testing;
@@ -60,6 +61,7 @@ pub fn list() -> Features {
         .with::<local_volumes::LocalVolumes>()
         .with::<add_ons::AddOns>()
         .with::<add_on_placement::AddOnPlacement>()
+        .with::<stale_copies::StaleCopies>()
         .with::<stranded_pods::StrandedPods>()
         .with::<pod_tests::PodTests>()
         .with::<pruning::Pruning>()

@@ -8,7 +8,8 @@
 //!
 //! ```text
 //! save the volume in a ConfigMap --> Retain --> delete it --> look for writers again --> create it with Retain
-//!     --> wait until the claim is bound --> restore its reclaim policy --> delete the ConfigMap
+//!     --> wait until the claim is bound --> restore its reclaim policy
+//!     --> tell the old node that its copy is stale --> delete the ConfigMap
 //! ```
 //!
 //! **A provisioner deletes the data of a released volume with the policy `Delete`.** So a volume has that policy only
@@ -21,6 +22,7 @@ use muster_core::types::labels::INSTANCE;
 use muster_core::types::{Known, NodeReady, brief, chain};
 use muster_policies::local_volumes::rebind::{NodeState, OldNode};
 use muster_policies::local_volumes::{InterruptedRebind, REPLACEMENT};
+use muster_policies::stale_copies::{MOVED_VOLUMES, Moves, is_provisioned};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::WriteMode;
 use serde::Deserialize;
@@ -46,6 +48,8 @@ const INTERRUPTED_AFTER_SECONDS: i64 = 120;
 pub struct Rebind {
     pub directory: String,
     pub old_node: String,
+    /// As `old_node`, unless an interrupted attempt has already created the new volume.
+    first_node: String,
     namespace: String,
     claim: String,
     claim_uid: String,
@@ -111,7 +115,11 @@ impl KubeReader<'_> {
             bail!("{volume_name} is not a local or hostPath volume of one node");
         };
 
+        let saved = saved.and_then(|saved| Volume::deserialize(saved).ok());
+        let first_machine = saved.and_then(|saved| find_machine(&saved, &all_nodes));
+
         Ok(Rebind {
+            first_node: first_machine.map_or_else(|| old_node.clone(), |machine| machine.name),
             directory: directory.to_owned(),
             old_node,
             namespace: namespace.to_owned(),
@@ -166,6 +174,9 @@ impl KubeApi<'_> {
     /// Moves the claim. The caller must have found the directory on `target`, and called
     /// [`KubeReader::refuse_writers`].
     pub async fn rebind(&self, plan: &Rebind, target: &NodeInfo, live: &[String]) -> anyhow::Result<()> {
+        // The volume may be moving back to a node that has not yet renamed its copy.
+        self.edit_moves(&target.name, |moves| moves.0.retain(|directory, _| *directory != plan.directory))
+            .await?;
         self.save_volume(plan).await?;
         self.delete_volume_and_keep_data(plan).await?;
 
@@ -178,7 +189,36 @@ impl KubeApi<'_> {
         let policy = json!({ "spec": { RECLAIM_POLICY: plan.volume["spec"][RECLAIM_POLICY] } });
         let volume_path = format!("{VOLUMES}/{}", plan.volume_name);
         self.put(WriteMode::Merge, &volume_path, &policy, "the volume's reclaim policy").await?;
+
+        if plan.first_node != target.name && is_provisioned(&plan.directory) {
+            let add = |moves: &mut Moves| moves.0.extend([(plan.directory.clone(), clock::wall_seconds())]);
+            self.edit_moves(&plan.first_node, add).await?;
+        }
         self.delete_saved_volume(plan).await
+    }
+
+    /// Changes the list of the volumes that have left a Node, if it exists.
+    async fn edit_moves(&self, node: &str, edit: impl Fn(&mut Moves)) -> anyhow::Result<()> {
+        const ATTEMPTS: usize = 5;
+
+        for _ in 0..ATTEMPTS {
+            let Some(found) = self.node(node).await.into_result()? else { return Ok(()) };
+            let before = Moves::of(&found.annotations);
+            let mut moves = before.clone();
+            edit(&mut moves);
+            if moves == before {
+                return Ok(());
+            }
+
+            let text = (!moves.0.is_empty()).then(|| json!(moves).to_string());
+            let metadata =
+                json!({ "resourceVersion": found.resource_version, "annotations": { MOVED_VOLUMES: text } });
+            match self.merge_node(node, json!({ "metadata": metadata }), Some(&found.uid)).await {
+                Err(KubeError::Status { status: 409, .. }) => {}
+                result => return Ok(result?),
+            }
+        }
+        bail!("the Node {node} keeps changing")
     }
 
     /// Makes the pods of a node's `hostPath` volumes wait for a missing directory, as those of `local` volumes do.
@@ -201,12 +241,12 @@ impl KubeApi<'_> {
 
     async fn require_directory(&self, volume: &Volume, node: &str) -> anyhow::Result<()> {
         // Only provisioned volumes are changed, because an operator who creates one by hand has chosen its type.
-        let is_provisioned =
+        let is_from_local_path =
             volume.metadata.annotation(PROVISIONER).is_some_and(|name| name.contains("local-path"));
         let Some((namespace, claim)) = volume.claim() else { return Ok(()) };
         let is_on_node = list_pins(volume).any(|pin| pin.value == node);
         let needs_change =
-            is_provisioned && is_on_node && volume.creates_directory() && volume.status.is_bound();
+            is_from_local_path && is_on_node && volume.creates_directory() && volume.status.is_bound();
         if !needs_change {
             return Ok(());
         }

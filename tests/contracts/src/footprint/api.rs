@@ -7,6 +7,7 @@ use muster_core::footprint::Verb::{Create, Delete, Patch, Update};
 use muster_core::footprint::{Purpose, Write, patch, whole};
 use muster_core::types::labels::{CORDONED, DESTROYED, IDENTITY, INSTANCE, ORDER, SCALE_DOWN_DISABLED};
 use muster_kube::{CONTROL_PLANE, ENCRYPTION_HASH, ETCD_ADDRESS, ETCD_NAME, former_server, orders};
+use muster_policies::stale_copies::MOVED_VOLUMES;
 
 use muster_daemon::engine::report::events::CONDITION;
 
@@ -156,6 +157,14 @@ const WRITES: &[Write] = &[
                   pods wait for a missing directory. Meanwhile a ConfigMap with the label `muster.internal/rebind` has a copy of the old one",
             stopped_by: "Nothing else writes them",
             how_to_undo: "Run `muster rebind` on the old node",
+        },
+    },
+    Write {
+        requests: &[patch("nodes", "*", &[Annotation(MOVED_VOLUMES)])],
+        purpose: Purpose {
+            why: "It tells a node which volumes `muster rebind` has moved away from it",
+            stopped_by: "Nothing else writes it",
+            how_to_undo: "It goes with its Node, or when the volumes move back",
         },
     },
 ];

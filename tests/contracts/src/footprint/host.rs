@@ -117,6 +117,14 @@ pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
             ],
         ),
         row(
+            "A local-path volume's directory on its old node gets the suffix `.moved-TIME`",
+            [
+                "No restore may start a pod on [the old copy](volumes.md#restore-a-cluster-after-a-move)",
+                "Only `muster rebind` causes it",
+                "Rename it back, or delete it",
+            ],
+        ),
+        row(
             "An address on the machine's network interface",
             ["It is the floating address", "Off without `api.floating-address`", "Remove that setting"],
         ),

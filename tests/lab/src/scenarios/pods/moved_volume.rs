@@ -12,10 +12,18 @@ use crate::scenarios::context::Context;
 use crate::scenarios::healing::heal::role;
 use crate::scenarios::settings::revisions::wait_for;
 
-pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
+pub(super) const SCENARIOS: &[Scenario] = &[
+Scenario::new(
     "volume-moved-then-restore",
     "a volume moves while its node is off, and keeps its new rows through a restore and that node's return",
     restore_after_move,
+)
+.long()
+.real_only(NEEDS_CLAIMS),
+Scenario::new(
+    "volume-moved-then-loss",
+    "a volume moves, the server is lost, and a backup from before the move starts no pod on the old copy",
+    lose_server_after_move,
 )
 .long()
 .real_only(NEEDS_CLAIMS)];
@@ -67,4 +75,41 @@ fn restore_after_move(ctx: &mut Context) -> Result<()> {
     })?;
     ensure!(said.contains(&format!("default/db stays on {}", server.name)), "{said}");
     wait_for(ctx, server, "! muster why | grep volume-stranded", 30)
+}
+
+fn lose_server_after_move(ctx: &mut Context) -> Result<()> {
+    const PROVISIONED: &str = "/var/lib/rancher/k3s/storage/pvc-db";
+
+    let mut lab = ctx.cluster().agents(1).unwatched().up()?;
+    let with_role = |wanted| lab.hosts.iter().find(|host| role(host) == wanted).cloned().context(wanted);
+    let server = with_role("server")?;
+    let old_node = with_role("agent")?;
+    let put_rows = format!("mkdir -p {PROVISIONED} && echo before > {PROVISIONED}/rows");
+
+    run(&old_node, &put_rows)?;
+    let [volume, mut claim] = build_claim("pvc-db", &old_node, /* is_expendable: */ false);
+    claim["metadata"]["name"] = json!("db");
+    pods::apply(&server, &[volume, claim, build_application()])?;
+    wait_for(ctx, &server, "kubectl exec deploy/db -- grep started /data/starts", 90)?;
+    run(&server, "muster backup save --to /root/before.backup")?;
+
+    run(&server, "kubectl scale deploy/db --replicas 0")?;
+    run(&server, &put_rows)?;
+    wait_for(ctx, &server, "muster rebind default/db --yes", 90)?;
+    wait_for(ctx, &old_node, &format!("grep before {PROVISIONED}.moved-*/rows"), 30)?;
+
+    let backup = server.read("/root/before.backup").context("the backup was not saved")?;
+    server.power_cut()?;
+    let successor = ctx.add_host(&mut lab, 3, "node3")?;
+    successor.write("/root/before.backup", backup)?;
+    successor.start()?;
+    lab.booted(std::slice::from_ref(&successor), ctx.limit(30))?;
+    wait_for(ctx, &successor, "muster recover --from /root/before.backup --yes --wait", 120)?;
+    ctx.formed(&lab, &[successor.clone(), old_node.clone()], 1, 120)?;
+
+    wait_for(ctx, &successor, "muster why | grep volume-stranded", 60)?;
+    ctx.fact("why", run(&successor, "muster why; true")?);
+    let starts = run(&old_node, &format!("cat {PROVISIONED}*/starts"))?;
+    ensure!(starts.lines().count() == 1, "a pod has started on the old copy");
+    Ok(())
 }

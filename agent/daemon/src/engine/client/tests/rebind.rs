@@ -88,6 +88,7 @@ fn a_rebind_that_fails_at_any_write_ends_well_when_it_is_repeated() {
     let machine = build_cluster();
     rebind(&machine).unwrap();
     assert_volume_on(&machine, "node3");
+    assert!(is_copy_stale_on_old_node(&machine));
     let effects = machine.effects();
     drop(machine);
 
@@ -100,7 +101,27 @@ fn a_rebind_that_fails_at_any_write_ends_well_when_it_is_repeated() {
         machine.set_fault(None);
         rebind(&machine).unwrap();
         assert_volume_on(&machine, "node3");
+        assert!(is_copy_stale_on_old_node(&machine), "{call}");
     }
+}
+
+fn is_copy_stale_on_old_node(machine: &Machine<Idle>) -> bool {
+    machine.with_story(|_, outside| {
+        outside.api.get(NODE)["metadata"]["annotations"].to_string().contains("pvc-1")
+    })
+}
+
+#[test]
+fn a_volume_that_moves_back_is_no_longer_stale_there() {
+    let machine = build_cluster();
+    rebind(&machine).unwrap();
+    machine.call_api(async |api| {
+        let plan = api.plan_rebind("shop", "data").await.unwrap();
+        let target = api.node("node2").await.yes().cloned().unwrap();
+        api.rebind(&plan, &target, &[]).await.unwrap();
+    });
+    assert_volume_on(&machine, "node2");
+    assert!(!is_copy_stale_on_old_node(&machine));
 }
 
 #[test]

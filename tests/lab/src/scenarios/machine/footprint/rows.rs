@@ -73,6 +73,7 @@ pub(super) const ROWS: &[Row] = &[
         "lacks $CORE/secrets muster-repair",
     ),
     row("`muster rebind`", End::PlayedBy("volume-recipe")),
+    row("It tells a node which volumes", IN_USE),
     row("It marks a cluster that has fast failover", IN_USE),
     // Kubernetes undoes it, as `cargo lab bench failover` checks.
     row("A dead machine's pods", End::Stays),
@@ -150,6 +151,8 @@ pub(super) const ROWS: &[Row] = &[
         end: End::Uninstalled,
         modes: &[("755", "/usr/local/bin/muster"), ("644", "/etc/systemd/system/muster*.service")],
     },
+    // It is the user's data.
+    row("No restore may start a pod", End::Stays),
     removed(
         "It is the floating address",
         "ip address add 10.77.0.100/32 dev host0; printf 10.77.0.100 >/run/muster/floating-address",
