@@ -1,12 +1,13 @@
-//! Automatic restores without a cloud: after a power cut, and after a rollback of the server's disk.
+//! Restores next to a bucket, without a cloud: after a power cut, a drill, and a rollback of the server's disk.
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use super::latest_backup::{await_label, await_note, form, label, prepare};
 use super::second_cluster::keeps_address;
 use super::snapshots::{kept, tells};
+use super::without_store::{RESTORE, Saved};
 use crate::bucket::Bucket;
 use crate::host::Host;
 use crate::lab::Lab;
@@ -17,6 +18,7 @@ use crate::scenarios::settings::revisions::wait_for;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("restore-switched-off", "a paused cluster is not restored; another one returns next to its copy, and gets the address and the store only once that is given up", switch_off).long(),
+    Scenario::new("restore-copy-boots-bucket", "the copy of an old drill boots next to the serving cluster, which keeps its bucket", copy_boots).long(),
     Scenario::new("restore-rolled-back", "the server's disk is rolled back: the backup from after that is the latest", roll_back).long(),
 ];
 
@@ -92,6 +94,41 @@ fn keep_original(ctx: &mut Context, lab: &Lab, original: &Host, copy: &Host) -> 
     wait_for(ctx, original, "! muster why | grep -e annulment-refused -e store-shared", 90)?;
     wait_for(ctx, original, HOLDS_ADDRESS, 60)?;
     await_label(ctx, original, "last")
+}
+
+fn copy_boots(ctx: &mut Context) -> Result<()> {
+    let (mut lab, bucket, original) = prepare(ctx)?;
+    original.write(ADDRESS.0, ADDRESS.1)?;
+    form(ctx, &lab)?;
+    let saved = Saved::from(&original)?;
+    kept(ctx, &lab, &bucket, &original)?;
+    original.power_cut()?;
+
+    let copy = ctx.add_host(&mut lab, 2, "node2")?;
+    tells(ctx, &copy, &bucket, "ask")?;
+    copy.write("/etc/muster/conf.d/80-seeds.toml", "founding = \"never\"\nseeds = [\"10.77.0.1\"]\n")?;
+    copy.write(ADDRESS.0, ADDRESS.1)?;
+    saved.put_on(&copy)?;
+    copy.start()?;
+    copy.booted(ctx.limit(60))?;
+    run(&copy, RESTORE)?;
+    keeps_address(ctx, &copy)?;
+    copy.power_cut()?;
+
+    original.start()?;
+    keeps_address(ctx, &original)?;
+    let only_original = lab.part(std::slice::from_ref(&original));
+    kept(ctx, &only_original, &bucket, &original)?;
+
+    copy.start()?;
+    await_note(ctx, &copy, "two-clusters")?;
+    await_note(ctx, &copy, "store-shared")?;
+    keeps_address(ctx, &original)?;
+    let of_copy: serde_json::Value = serde_json::from_str(&run(&copy, "muster backup now --output json")?)?;
+    let of_copy = of_copy["id"].as_str().context("the copy's backup has no name")?;
+    kept(ctx, &only_original, &bucket, &original)?;
+    ensure!(!bucket.keys().iter().any(|key| key.contains(of_copy)), "the copy has uploaded a backup");
+    Ok(())
 }
 
 fn roll_back(ctx: &mut Context) -> Result<()> {
