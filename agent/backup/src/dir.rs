@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use muster_core::types::{CaHash, ClusterId, CollectMap, Known, try_known};
+use muster_core::types::{CaHash, ClusterId, Known, try_known};
 use muster_sys::edge::fs::{self, FsError};
 use tempfile::TempDir;
 
@@ -95,7 +95,7 @@ impl BackupDir {
         rule::inherit_recoveries(found.iter_mut().map(|(header, _)| header));
         // `found` is sorted by time, so each CA's last backup overwrites the earlier ones in this map.
         let last_taken: BTreeMap<CaHash, i64> =
-            found.iter().map(|(header, _)| (header.ca.clone(), header.taken_unix)).collect_map();
+            found.iter().map(|(header, _)| (header.ca.clone(), header.taken_unix)).collect();
         found.sort_by(|(one, _), (other, _)| {
             (last_taken.get(&one.ca), one.rank()).cmp(&(last_taken.get(&other.ca), other.rank()))
         });

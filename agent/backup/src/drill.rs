@@ -17,10 +17,10 @@ use muster_kube::KubeReader;
 use muster_sys::edge::fs::state::StateFile;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::systemd::{Init, InitKind};
-use muster_sys::edge::task::try_blocking;
 use muster_sys::edge::{clock, fs};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tokio::task::spawn_blocking;
 
 use super::pack::{self, PackError, SNAPSHOT};
 use super::rehearsal::{Rehearsal, SENTINEL_ARGUMENT};
@@ -148,7 +148,7 @@ async fn verify_copy(finder: &Finder, id: &str, peers: &[SocketAddr]) -> Result<
         verify_database(scratch.path(), &about, &manifest).map_err(bad_backup)?;
         Ok(manifest.objects.values().sum())
     };
-    try_blocking(verify).await?
+    spawn_blocking(verify).await?
 }
 
 /// Rehearses a change on a backup. `rehearsals` holds the changed k3s and the current one. Returns the cause if
@@ -406,7 +406,7 @@ async fn prepare_and_run(
             write_sandbox_files(&settings, data, &sandbox, rehearsal.as_ref(), &start_line)
         }
     };
-    let free_mib = try_blocking(write_files).await??;
+    let free_mib = spawn_blocking(write_files).await??;
     // A drill's timeout depends on the snapshot, which has only now been written.
     let timeout = rehearsal_timeout.unwrap_or_else(|| find_drill_timeout(sandbox));
     init.reload().await?;

@@ -23,8 +23,8 @@ use muster_core::types::{ClusterId, Known, Secret, try_yes};
 use muster_database::DatabaseAddress;
 use muster_kube::KubeReader;
 use muster_sys::edge::http::Http;
-use muster_sys::edge::task::try_blocking;
 use muster_sys::edge::{clock, fs};
+use tokio::task::spawn_blocking;
 
 use super::dir::verify_backup;
 use super::pack::{self, BackupHeader, Manifest, Reason};
@@ -178,7 +178,7 @@ impl BackupMaker {
         };
 
         let maker = self.clone();
-        try_blocking(move || maker.pack(&scratch, snapshot_file.as_deref(), about, manifest)).await?
+        spawn_blocking(move || maker.pack(&scratch, snapshot_file.as_deref(), about, manifest)).await?
     }
 
     /// Avoids two backups in one second: an older Muster orders them by name, and the names would sort randomly.
@@ -204,7 +204,7 @@ impl BackupMaker {
         if self.is_etcd_stopped {
             let database = self.paths.data_dir.join(DATABASE);
             let copy = move || snapshot::copy_database(&database, &file).map(|()| file);
-            return Ok(try_blocking(copy).await??);
+            return Ok(spawn_blocking(copy).await??);
         }
         let etcd = EtcdReader::local(http, &self.paths)
             .required("this machine has no etcd: take the backup on a server")?;

@@ -9,7 +9,6 @@ use muster_config::texts;
 use muster_core::config::Settings;
 use muster_core::config::k3s_flags::plain_key;
 use muster_core::config::revisions::Revision;
-use muster_core::types::CollectMap;
 use serde_json::Value;
 
 use super::sandbox_flags::PROVIDER;
@@ -201,7 +200,7 @@ fn list_server_only_node_arguments(
         server_only.retain(|arg| !is_on_agents(arg) && !is_file(arg));
         (!server_only.is_empty()).then(|| (flag.to_owned(), server_only))
     };
-    [KUBELET, KUBE_PROXY].into_iter().filter_map(list).collect_map()
+    [KUBELET, KUBE_PROXY].into_iter().filter_map(list).collect()
 }
 
 #[cfg(test)]

@@ -10,7 +10,6 @@ use muster_client::cli::context::Invocation;
 use muster_client::cli::{DONE, runtime};
 use muster_core::gossip::Role;
 use muster_core::status::Status;
-use muster_core::types::CollectMap;
 use muster_sys::edge::http::{Http, HttpRequest};
 
 use muster_daemon::balance::config::haproxy;
@@ -87,7 +86,7 @@ fn list_servers(status: &Status) -> BTreeMap<&str, IpAddr> {
     };
     let peers = status.peers.iter().filter(|peer| peer.role == Role::Server);
     let voters = status.k3s.voters.iter().map(|(name, at)| (name.as_str(), *at));
-    voters.chain(peers.map(|peer| (peer.name.as_str(), peer.address))).chain(this_server).collect_map()
+    voters.chain(peers.map(|peer| (peer.name.as_str(), peer.address))).chain(this_server).collect()
 }
 
 /// `muster address check`. The request has no client certificate, so 401 and 403 also prove that an API answers.

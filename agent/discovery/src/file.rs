@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use async_trait::async_trait;
 use muster_core::discovery::pace::Pace;
 use muster_sys::edge::fs::text;
-use muster_sys::edge::task::try_blocking;
+use tokio::task::spawn_blocking;
 
 use super::{Failure, Found, LookupContext, Origin, Source, SourceKind, lines};
 
@@ -24,7 +24,7 @@ impl Source for File {
     async fn lookup(&mut self, _context: &LookupContext) -> Result<Found, Failure> {
         let path = self.path.clone();
         let shown = self.path.display().to_string();
-        let read = try_blocking(move || text::read_beginning(&path, lines::MAX_LIST_BYTES)).await;
+        let read = spawn_blocking(move || text::read_beginning(&path, lines::MAX_LIST_BYTES)).await;
         let (text, is_truncated) = match read {
             Ok(Ok(Some(read))) => read,
             // Fail, because an empty answer would mean that there are no peers.

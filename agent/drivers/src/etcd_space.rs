@@ -13,7 +13,7 @@ use muster_host::disk_free;
 use muster_k3s::vitals::etcd_metrics;
 use muster_policies::etcd_space::{Alarm, EtcdSpace, SpaceStep, Usage, is_enabled, is_watched};
 use muster_sys::edge::clock;
-use muster_sys::edge::task::try_blocking;
+use tokio::task::spawn_blocking;
 
 use muster_daemon::engine::client::Reader;
 use muster_daemon::engine::context::{Context, Controls};
@@ -210,7 +210,7 @@ async fn run_step(step: Admitted<SpaceStep>, reader: Reader, quota: u64) -> anyh
         }
         SpaceStep::Disarm { member } => etcd.clear_alarm(member).await?,
         SpaceStep::Measure => {
-            let kinds = try_blocking(move || find_largest_kinds(&database)).await?;
+            let kinds = spawn_blocking(move || find_largest_kinds(&database)).await?;
             // Hide the cause. It would report a damaged file, although etcd may only have changed it during the read.
             largest = Some(kinds.ok().context("the objects in the database could not be counted")?);
         }

@@ -8,7 +8,6 @@ use muster_core::config::pools::Pools;
 use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
 use muster_core::feature::View;
-use muster_core::types::CollectMap;
 use muster_kube::pools::{NodeUpdate, list_differences, list_weakened};
 use muster_kube::{KubeError, NodeInfo};
 use muster_policies::node_pools::{NodePools, UpdateNodes, may_remove};
@@ -107,7 +106,7 @@ impl Driver for PoolDriver {
         // Only the one server that manages Muster's objects in the API searches.
         if seen.manages_objects() {
             let mut zones: BTreeMap<String, String> =
-                seen.live_members().map(|member| (member.name.clone(), member.zone.clone())).collect_map();
+                seen.live_members().map(|member| (member.name.clone(), member.zone.clone())).collect();
             zones.insert(seen.node.name.to_string(), seen.core.zone(context.settings).to_owned());
             zones.retain(|_, zone| !zone.is_empty());
             let previous = self.wanted.send_replace(Wanted {

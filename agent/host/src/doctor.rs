@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use muster_core::gossip::WantedRole;
 use muster_core::profile::{Blocks, Level, METADATA_ROW, METADATA_USERS_ROW, RowKind, row};
-use muster_core::types::{CollectMap, Why, columns};
+use muster_core::types::{Why, columns};
 use muster_sys::wrap::wrap;
 use serde::Serialize;
 
@@ -53,7 +53,7 @@ impl Identity {
             macs: links
                 .filter(|(_, link)| link.mac.bytes().any(|byte| !matches!(byte, b'0' | b':')))
                 .map(|(name, link)| (name.clone(), link.mac.clone()))
-                .collect_map(),
+                .collect(),
         }
     }
 }

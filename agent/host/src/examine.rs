@@ -9,10 +9,10 @@ use anyhow::{Context, anyhow};
 use muster_core::profile::Blocks;
 use muster_core::types::{Known, Why, try_known};
 use muster_sys::edge::net::path::{self, PathMtu};
-use muster_sys::edge::task::try_blocking;
 use muster_sys::edge::{clock, fs};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::facts::examined::{
@@ -165,7 +165,7 @@ async fn path_mtu(host: &str) -> anyhow::Result<PathMtu> {
     // Only the address is needed, because the measurement chooses the port.
     let any_port = 0;
     let address = resolve(host, any_port).await?.ip();
-    Ok(try_blocking(move || path::measure(address)).await?)
+    Ok(spawn_blocking(move || path::measure(address)).await?)
 }
 
 async fn check_port(host: &str, port: u16) -> PortAnswer {

@@ -15,8 +15,8 @@ use muster_core::profile::Manager;
 use muster_core::types::Known;
 use muster_sys::edge::net::metadata_block;
 use muster_sys::edge::systemd::transient;
-use muster_sys::edge::task::try_blocking;
 use muster_sys::edge::{exec, fs};
+use tokio::task::spawn_blocking;
 
 use crate::facts::sysctl::key_path;
 use crate::probe::metadata_users::list_trusted_uids;
@@ -313,7 +313,7 @@ async fn swap_call(
     call: impl FnOnce(&CString) -> i32 + Send + 'static,
 ) -> Result<(), HostError> {
     let area = path.clone();
-    let result = try_blocking(move || {
+    let result = spawn_blocking(move || {
         let area = CString::new(area).map_err(|_| std::io::ErrorKind::InvalidInput)?;
         if call(&area) == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
     })

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use futures_util::{StreamExt as _, stream};
 use muster_core::types::labels::FAST_FAILOVER;
-use muster_core::types::{CollectMap, Known, NodeReady, url_encoded};
+use muster_core::types::{Known, NodeReady, url_encoded};
 use muster_policies::failover::{
     Backends, EndpointSeen, MachineSeen, Marks, Origin, PodSeen, ServiceKind, SliceSeen,
 };
@@ -187,7 +187,7 @@ impl KubeReader<'_> {
         let slices = self.read_items(&format!("{SLICES}/{namespace}/endpointslices")).await?;
         let services: Vec<Service> =
             self.read_items(&format!("/api/v1/namespaces/{namespace}/services")).await?;
-        Ok((slices, services.into_iter().map(|service| (service.metadata.name, service.spec)).collect_map()))
+        Ok((slices, services.into_iter().map(|service| (service.metadata.name, service.spec)).collect()))
     }
 }
 

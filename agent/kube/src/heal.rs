@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use muster_core::k3s::lease::LeaseSeen;
 use muster_core::types::labels::{CORDONED, DESTROYED, ORDER, OUT_OF_SERVICE};
-use muster_core::types::{CollectMap, Known, try_yes};
+use muster_core::types::{Known, try_yes};
 use muster_sys::edge::http::WriteMode;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -58,11 +58,7 @@ impl KubeReader<'_> {
     pub async fn list_kubelet_leases(&self) -> Result<BTreeMap<String, String>, KubeError> {
         let path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
         let list: List<Object> = self.read(path, 16 * 1024 * 1024, "the kubelets' Leases").await?;
-        Ok(list
-            .items
-            .into_iter()
-            .map(|item| (item.metadata.name, item.metadata.resource_version))
-            .collect_map())
+        Ok(list.items.into_iter().map(|item| (item.metadata.name, item.metadata.resource_version)).collect())
     }
 
     /// Whether a volume is attached to a Node, or one of its pods uses one. True if the pods cannot be read.

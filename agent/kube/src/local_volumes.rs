@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Context;
 use muster_core::types::labels::{EXPENDABLE, INSTANCE, LOCAL_CLAIMS};
-use muster_core::types::{CollectMap, Instance, Known, NodeReady, brief};
+use muster_core::types::{Instance, Known, NodeReady, brief};
 use muster_policies::local_volumes::{ClaimList, LocalClaim, REPLACEMENT};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::WriteMode;
@@ -57,7 +57,7 @@ impl KubeReader<'_> {
 
         let in_use = volumes.items.iter().filter(|volume| !volume.status.is_released());
         let locate = |volume: &Volume| Some((full_claim_name(volume)?, find_machine(volume, &nodes)?.name));
-        Ok(in_use.filter_map(locate).collect_map())
+        Ok(in_use.filter_map(locate).collect())
     }
 
     /// The local claims of the whole cluster. Without any, this takes three small requests.
@@ -303,7 +303,7 @@ fn summarise(
         claims: volumes.iter().filter_map(describe).collect(),
         listed_on_nodes: annotated_nodes
             .map(|node| (node.name.clone(), read_recorded_claims(node)))
-            .collect_map(),
+            .collect(),
         ..ClaimList::default()
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_core::identity::removals::Removals;
-use muster_core::types::{CollectMap, NodeId};
+use muster_core::types::NodeId;
 use muster_sys::edge::http::WriteMode;
 use serde::Deserialize;
 use serde_json::json;
@@ -66,7 +66,7 @@ impl KubeApi<'_> {
     /// Deletes every entry, also those that cannot be parsed.
     pub(crate) async fn clear_removals(&self, listed: &ListedRemovals) -> Result<(), KubeError> {
         let ids = listed.removals.0.keys().chain(&listed.unreadable);
-        self.write_entries(listed, ids.map(|id| (id.as_str(), None)).collect_map()).await
+        self.write_entries(listed, ids.map(|id| (id.as_str(), None)).collect()).await
     }
 
     /// Sets the entries in `data`, and deletes those that are `None`.

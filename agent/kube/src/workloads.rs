@@ -7,7 +7,7 @@ use anyhow::Context;
 use muster_core::decide::change::helm_jobs;
 use muster_core::k3s::K3sRole;
 use muster_core::types::labels::POD_TEST;
-use muster_core::types::{CollectMap, url_encoded};
+use muster_core::types::url_encoded;
 use muster_sys::edge::clock;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -71,7 +71,7 @@ async fn read_helm_jobs(api: &KubeReader<'_>) -> Result<BTreeMap<String, bool>, 
 
     let installs = jobs.items.iter().filter(|job| job.metadata.name.starts_with("helm-install-"));
     let name = |job: &str| format!("{}{SYSTEM_NAMESPACE}/{job}", helm_jobs::PREFIX);
-    Ok(installs.map(|job| (name(&job.metadata.name), job.status.succeeded > 0)).collect_map())
+    Ok(installs.map(|job| (name(&job.metadata.name), job.status.succeeded > 0)).collect())
 }
 
 fn find_stuck_pod(pods: &List<Pod>, now_unix: i64) -> Option<String> {

@@ -12,8 +12,8 @@ use muster_discovery::cloud::fetch_store_access;
 use muster_sys::edge::http::aws::AccessKey;
 use muster_sys::edge::http::web::Web;
 use muster_sys::edge::store::{Access, AccessProvider, StoreError, failed};
-use muster_sys::edge::task::try_blocking;
 use muster_sys::template::is_variable;
+use tokio::task::spawn_blocking;
 
 pub(super) struct CredentialSource {
     pub(super) service: StoreService,
@@ -41,7 +41,7 @@ impl AccessProvider for CredentialSource {
 
 async fn read_key_file(path: PathBuf) -> Result<AccessKey, StoreError> {
     let shown = path.display().to_string();
-    let read = try_blocking(move || read_token(&path)).await.map_err(failed)?;
+    let read = spawn_blocking(move || read_token(&path)).await.map_err(failed)?;
     match read {
         TokenText::Text(text) => {
             let keys = parse_access_key(&text).ok_or_else(|| {

@@ -18,7 +18,7 @@ use muster_core::k3s::K3sRole;
 use muster_core::k3s::lease::LeaseSeen;
 use muster_core::ledger::Record;
 use muster_core::status::Status;
-use muster_core::types::{CollectMap, Known, NodeReady, try_yes};
+use muster_core::types::{Known, NodeReady, try_yes};
 use muster_host::LocalMachine;
 use muster_k3s::Paths;
 use muster_kube::KubeApi;
@@ -182,7 +182,7 @@ fn other_servers(record: &Record, status: Option<&Status>) -> BTreeMap<String, M
         record.peers.values().filter(|peer| peer.voter || record.voters.contains_key(&peer.name));
     let default_state = if status.is_some() { MusterState::Silent } else { MusterState::Unknown };
     let mut servers: BTreeMap<String, MusterState> =
-        remembered.map(|peer| (peer.name.clone(), default_state)).collect_map();
+        remembered.map(|peer| (peer.name.clone(), default_state)).collect();
     for peer in status.iter().flat_map(|status| &status.peers).filter(|peer| peer.role == Role::Server) {
         let known = servers.entry(peer.name.clone()).or_insert(MusterState::Silent);
         if peer.live {

@@ -41,7 +41,7 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<u8> {
 
     let runtime = muster_client::cli::runtime()?;
     let ending = runtime.block_on(serve_until_stopped(flags));
-    runtime.shut_down(SHUTDOWN_TIMEOUT);
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
 
     if ending? == Ending::RestartInPlace {
         let error = restart::replace_program();

@@ -22,9 +22,7 @@ use muster_core::k3s::step::Release;
 use muster_core::order::Stage;
 use muster_core::order::rollout::{awaited_machines, describe_k3s_step, list_at_stage, read_k3s_upgrade};
 use muster_core::status::{Status, StatusPeer};
-use muster_core::types::{
-    CollectMap, MusterProgress, MusterStage, Rule, Sha256, Upgrade, Why, brief, columns,
-};
+use muster_core::types::{MusterProgress, MusterStage, Rule, Sha256, Upgrade, Why, brief, columns};
 use muster_k3s::release::{Arch, list_self_verified_mirrors};
 use serde::Serialize;
 
@@ -267,7 +265,7 @@ fn show(ctx: &Invocation) -> anyhow::Result<u8> {
 /// `muster upgrade k3s`: checks the release, rehearses it in a sandbox, takes a backup, and submits the request.
 fn k3s(ctx: &Invocation, args: &K3sArgs) -> anyhow::Result<u8> {
     let release = args.release.as_str();
-    let sums = args.sha256.iter().cloned().collect_map();
+    let sums = BTreeMap::from_iter(args.sha256.iter().cloned());
     reserve_stdout(ctx);
     let here = ServingServer::here(ctx, "muster upgrade k3s")?;
     let ServingServer { settings, record, status, .. } = &here;

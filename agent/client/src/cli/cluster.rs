@@ -6,7 +6,7 @@ use muster_core::status::Status;
 use muster_core::types::version::Version;
 use muster_kube::KubeApi;
 use muster_sys::edge::http::Http;
-use muster_sys::edge::task::Runtime;
+use tokio::runtime::Runtime;
 
 use super::remote::Remote;
 

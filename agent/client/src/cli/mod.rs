@@ -25,8 +25,8 @@ use std::process::ExitCode;
 
 use muster_config::Env;
 use muster_core::ledger::Record;
-use muster_sys::edge::task::Runtime;
 use muster_sys::ledger;
+use tokio::runtime::Runtime;
 
 use self::context::Invocation;
 
@@ -101,7 +101,13 @@ pub fn read_ledger_in(state_dir: &std::path::Path) -> anyhow::Result<Record> {
 /// A runtime for commands that wait for something.
 pub fn runtime() -> anyhow::Result<Runtime> {
     use anyhow::Context;
-    Runtime::new().context("cannot start the asynchronous runtime")
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder
+        .worker_threads(2)
+        .thread_name("muster")
+        .enable_all()
+        .build()
+        .context("cannot start the asynchronous runtime")
 }
 
 pub fn print_json(value: &impl serde::Serialize) -> anyhow::Result<()> {

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_core::config::k3s_flags::{is_for_agents, plain_key};
 use muster_core::config::pools::{AGENTS, POOL_LABEL, SERVERS, STARTUP_TAINT, is_applied_through_api};
-use muster_core::types::CollectMap;
 use serde_json::{Value as Json, json};
 
 use super::{Setting, SettingsByName, find_setting};
@@ -48,7 +47,7 @@ pub(super) fn add_layers(values: &mut SettingsByName, table: Key, file: Option<&
 fn read_file(file: &OperatorsFile, table: Key) -> Flags {
     let managed = BTreeSet::from_iter(list_refused_keys(&file.keys).into_iter().map(|(flag, _)| flag));
     let names = file.text.lines().map(|line| plain_key(line.split(':').next().unwrap_or_default()));
-    let line_numbers: BTreeMap<&str, usize> = names.zip(1..).collect_map();
+    let line_numbers: BTreeMap<&str, usize> = names.zip(1..).collect();
     let mut flags = Flags::new();
 
     for (flag, value) in &file.keys {

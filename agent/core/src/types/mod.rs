@@ -4,7 +4,6 @@
 
 mod adoption;
 mod causes;
-mod collect;
 mod columns;
 mod datastore;
 mod encryption;
@@ -38,7 +37,6 @@ pub mod zones;
 
 pub use adoption::{Adoption, AdoptionClaim, AdoptionStep, Switch};
 pub use causes::{chain, first_cause};
-pub use collect::CollectMap;
 pub use columns::columns;
 pub use datastore::Datastore;
 pub use encryption::{KeyState, KeyStep};

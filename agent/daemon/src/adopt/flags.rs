@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_config::{items, networks, refused_k3s_keys};
 use muster_core::config::k3s_flags::{S3_SECRET, hides_s3_secret, is_for_operators};
-use muster_core::types::{CollectMap, brief};
+use muster_core::types::brief;
 use muster_k3s::config::render::UNSET_VARIABLES;
 use muster_kube::{NODE_ARGUMENTS, NODE_ENVIRONMENT, NodeInfo};
 use serde::{Deserialize, Serialize};
@@ -195,7 +195,7 @@ impl K3sFlags {
             several => Value::from(several),
         };
         let others = self.0.iter().filter(|(name, _)| !is_managed(name));
-        others.map(|(name, values)| (name.clone(), value(name, values))).collect_map()
+        others.map(|(name, values)| (name.clone(), value(name, values))).collect()
     }
 
     pub fn filter_values(mut self, keeps: impl Fn(&str, &String) -> bool) -> Self {

@@ -12,9 +12,9 @@ use muster_k3s::Paths;
 use muster_k3s::etcd::EtcdApi;
 use muster_k3s::release::fetch::sum_of_file;
 use muster_sys::edge::http::Http;
-use muster_sys::edge::task::try_blocking;
 use muster_sys::edge::{clock, fs};
 use tokio::task::JoinSet;
+use tokio::task::spawn_blocking;
 
 const DATABASE_AND_WAL: [&str; 2] = [DATABASE_FILE, "state.db-wal"];
 const DATABASE_FILE: &str = "state.db";
@@ -112,7 +112,7 @@ pub async fn prepare(paths: &Paths) -> anyhow::Result<()> {
         let sum = sum_of_file(&from).await?;
         if sum.is_some() {
             let (source, target) = (from.clone(), to.clone());
-            try_blocking(move || fs::copy_atomic(&source, &target, 0o600)).await??;
+            spawn_blocking(move || fs::copy_atomic(&source, &target, 0o600)).await??;
         }
         ensure!(sum_of_file(&to).await? == sum, "the copy of {} differs from it", from.display());
     }

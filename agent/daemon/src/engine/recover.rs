@@ -24,9 +24,9 @@ use muster_k3s::Paths;
 use muster_k3s::config::place;
 use muster_k3s::data::reset::{self, ResetFiles, unfinished, wal};
 use muster_sys::edge::systemd::Init;
-use muster_sys::edge::task::try_blocking;
 use muster_sys::edge::{clock, fs};
 use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
 
 use super::RealWorld;
 use super::k3s::K3s;
@@ -215,7 +215,7 @@ impl RealWorld {
                 .unwrap_or_default(),
             revision: snapshot::read_revision(&member.join("snap/db")).ok(),
         };
-        let files = try_blocking(read).await.unwrap_or_default();
+        let files = spawn_blocking(read).await.unwrap_or_default();
         self.reset.cached_etcd_files = Some((clock::now(), files));
         files
     }
@@ -273,7 +273,7 @@ impl RealWorld {
                 return Ok(());
             }
 
-            let prepared = try_blocking(move || {
+            let prepared = spawn_blocking(move || {
                 prepare_data_for_reset(&paths, number, &files.log)?;
                 if spec.encrypts()
                     && let Some(snapshot) = backup_file

@@ -33,7 +33,7 @@ use muster_k3s::passwords::PasswordHistory;
 use muster_k3s::secrets::{encryption, key_file};
 use muster_sys::edge::fs;
 use muster_sys::edge::systemd::InitKind;
-use muster_sys::edge::task::try_blocking;
+use tokio::task::spawn_blocking;
 
 use crate::engine::RealWorld;
 use crate::engine::recover::{DamagedBackup, NeedsRelease, RestoreClaimed, restore_files, start};
@@ -191,7 +191,7 @@ impl RestoreJob {
             self.ensure_restorable(&header, &manifest)?;
             self.place_backup(&unpack_dir, &header)
         };
-        try_blocking(check_and_place).await?
+        spawn_blocking(check_and_place).await?
     }
 
     /// Takes the right to restore, so that two halves of a partitioned network do not both restore the cluster.
@@ -225,7 +225,7 @@ impl RestoreJob {
         let mut has_tried_store = false;
         loop {
             let (id, key, target) = (self.backup.clone(), self.finder.key.clone(), unpack_dir.to_owned());
-            let damage = match try_blocking(move || unpack(&id, &file, &key, &target)).await? {
+            let damage = match spawn_blocking(move || unpack(&id, &file, &key, &target)).await? {
                 Err(error) if error.is::<DamagedBackup>() => error,
                 result => return result,
             };

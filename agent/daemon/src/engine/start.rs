@@ -29,11 +29,11 @@ use muster_sys::edge::http::Http;
 use muster_sys::edge::net::netif;
 use muster_sys::edge::net::netif::AddressError;
 use muster_sys::edge::systemd::{self, Init};
-use muster_sys::edge::task::try_blocking;
 use muster_sys::edge::{clock, fs};
 use muster_sys::ledger::{Ledger, LedgerError};
 use ring::signature::Ed25519KeyPair;
 use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
 
 use super::database::Database;
 use super::driver::Launch;
@@ -66,7 +66,7 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
     let name = choose_name(settings)?;
     // Use a blocking thread, because the peers' names may take seconds to resolve.
     let settings_copy = settings.clone();
-    let peer_hints = try_blocking(move || find_peer_hints(&settings_copy))
+    let peer_hints = spawn_blocking(move || find_peer_hints(&settings_copy))
         .await
         .map_err(|error| explain_no_address(&AddressError::Unreadable(error.to_string())))?;
     let is_booting = clock::since_boot() < INTERFACE_TIMEOUT;

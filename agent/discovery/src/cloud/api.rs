@@ -11,10 +11,10 @@ use muster_core::types::{Instance, InstanceStatus, Instant, Secret, brief};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::HttpResponse;
 use muster_sys::edge::http::web::{Web, WebRequest};
-use muster_sys::edge::task::try_blocking;
 use muster_sys::template::is_variable;
 use reqwest::Method;
 use serde_json::Value;
+use tokio::task::spawn_blocking;
 
 use super::Failure;
 
@@ -174,7 +174,7 @@ pub(super) async fn read_secret_file(settings: &CloudSettings) -> Result<Secret,
     };
     let shown_path = path.display().to_string();
     let fail = |cause: String| Failure::new(format!("{shown_path}: {cause}"));
-    match try_blocking(move || read_token(&path)).await {
+    match spawn_blocking(move || read_token(&path)).await {
         Ok(TokenText::Text(text)) if is_variable(&text) => {
             Err(fail("it holds a variable that was not replaced. Write the secret there".to_owned()))
         }

@@ -14,8 +14,8 @@ use muster_core::types::{ClusterId, Rule};
 use muster_k3s::service::logtext;
 use muster_policies::backups::RoutineStep;
 use muster_sys::edge::systemd::Init;
-use muster_sys::edge::task::try_blocking;
 use muster_sys::edge::{clock, fs};
+use tokio::task::spawn_blocking;
 
 pub(super) struct Worker {
     pub(super) settings: Settings,
@@ -123,7 +123,7 @@ impl Worker {
             drop(scratch);
             Ok(())
         };
-        try_blocking(verify_and_save).await?
+        spawn_blocking(verify_and_save).await?
     }
 
     async fn test(&self, id: &str, from: &[IpAddr]) -> Finished {

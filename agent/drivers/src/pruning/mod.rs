@@ -19,8 +19,8 @@ use muster_k3s::data::discard::resolved;
 use muster_k3s::data::reset::kept_snapshots_directory;
 use muster_policies::pruning::{Prune, PruneStep, Pruning, find_deletable, manages_binaries};
 use muster_sys::edge::fs::mounts::Mounts;
-use muster_sys::edge::task::try_blocking;
 use muster_sys::edge::{clock, fs};
+use tokio::task::spawn_blocking;
 
 use self::programs::ProgramSearch;
 use muster_daemon::engine::context::{Context, Controls};
@@ -172,7 +172,7 @@ impl Sensor for Pruner {
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
         let pruner = self.clone();
-        match try_blocking(move || pruner.find_due(&read_mounts()?, clock::wall_seconds())).await {
+        match spawn_blocking(move || pruner.find_due(&read_mounts()?, clock::wall_seconds())).await {
             Ok(Ok(paths)) => {
                 output.publish((!paths.is_empty()).then(|| Prune { branch: self.branch.clone(), paths }));
             }
@@ -233,7 +233,7 @@ impl Driver for PruningDriver {
 
         let pruner = Pruner { paths: controls.k3s().paths.clone(), branch: data.branch };
         let delete = move || pruner.delete(&data.paths, &read_mounts()?, clock::wall_seconds());
-        let deletion = async { try_blocking(delete).await?.context("old data could not be deleted") };
+        let deletion = async { spawn_blocking(delete).await?.context("old data could not be deleted") };
         Ok(controls.start_job(deletion, |driver: &mut Self, ()| driver.probe.output.amend(|due| *due = None)))
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use muster_k3s::upgrade::unpacked::{SETTLE_TIME, list_unused, remove_unused};
-use muster_sys::edge::task::try_blocking;
 use muster_sys::edge::{clock, fs};
+use tokio::task::spawn_blocking;
 
 use muster_daemon::engine::tasks::{Output, Sensor};
 
@@ -31,7 +31,7 @@ impl Sensor for ProgramSearch {
     async fn read(&mut self, output: &Output<bool>) -> Duration {
         let data_dir = self.data_dir.clone();
         let search = move || list_unused(&data_dir, &fs::on_host("/proc"), compute_settled_unix());
-        if let Ok(unused) = try_blocking(search).await {
+        if let Ok(unused) = spawn_blocking(search).await {
             output.publish(!unused.is_empty());
         }
         SEARCH_INTERVAL
@@ -41,7 +41,7 @@ impl Sensor for ProgramSearch {
 /// Checks again which unpacked releases are unused, and deletes them.
 pub(super) async fn delete_unused(data_dir: PathBuf) -> anyhow::Result<()> {
     let deletion = move || remove_unused(&data_dir, &fs::on_host("/proc"), compute_settled_unix());
-    let removed = try_blocking(deletion).await?.context("old programs of k3s could not be deleted")?;
+    let removed = spawn_blocking(deletion).await?.context("old programs of k3s could not be deleted")?;
     tracing::info!(?removed, "programs of old releases of k3s were deleted");
     Ok(())
 }

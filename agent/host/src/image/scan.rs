@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use muster_config::sources::inherited;
-use muster_core::types::CollectMap;
 use muster_k3s::config::config_file::MARK;
 use muster_k3s::config::permanent;
 
@@ -498,7 +497,7 @@ impl Scanner<'_> {
     fn search_for_tokens(&mut self) {
         // Each directory that is still to be searched, with its depth.
         let mut todo: BTreeMap<PathBuf, usize> =
-            SEARCHED_IN_USR.iter().chain(&["/"]).map(|path| (PathBuf::from(path), 0)).collect_map();
+            SEARCHED_IN_USR.iter().chain(&["/"]).map(|path| (PathBuf::from(path), 0)).collect();
         let mut visited: BTreeSet<PathBuf> = BTreeSet::new();
         while let Some((directory, depth)) = todo.pop_first() {
             if self.mounts.is_on_volatile_mount(&directory) || !visited.insert(directory.clone()) {

@@ -9,7 +9,7 @@ use muster_core::config::k3s_flags::plain_key;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::facts::ForeignKind;
 use muster_core::ledger::{Data, Record};
-use muster_core::types::{CollectMap, Known, Rule, Why, url_host};
+use muster_core::types::{Known, Rule, Why, url_host};
 use serde_json::Value;
 
 use super::config_file::read_mapping;
@@ -269,7 +269,7 @@ pub fn parse_unit_flags(unit: &str) -> BTreeMap<String, Value> {
         }
     }
     let value = |values: Vec<Value>| if values.is_empty() { Value::from(true) } else { Value::from(values) };
-    found.into_iter().map(|(key, values)| (key, value(values))).collect_map()
+    found.into_iter().map(|(key, values)| (key, value(values))).collect()
 }
 
 /// The flags that Muster would obey if the operator moved them into `config.yaml`.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use muster_config::files::yaml;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::facts::ForeignKind;
-use muster_core::types::{CollectMap, Known, try_known, try_yes};
+use muster_core::types::{Known, try_known, try_yes};
 use muster_sys::edge::fs;
 use serde_json::Value;
 
@@ -74,5 +74,5 @@ pub fn parse_k3s_variables(text: &str) -> BTreeMap<String, Value> {
         let quoted = value.strip_prefix(['"', '\'']).and_then(|rest| rest.split(&value[..1]).next());
         Some((key, Value::from(quoted.unwrap_or(value))))
     };
-    text.lines().filter_map(parse_line).collect_map()
+    text.lines().filter_map(parse_line).collect()
 }

@@ -10,7 +10,7 @@ use muster_core::config::K3sSettings;
 use muster_core::config::k3s_changes::Procedure;
 use muster_core::config::k3s_flags::{is_for_agents, plain_key, procedures};
 use muster_core::k3s::K3sRole;
-use muster_core::types::{CollectMap, Rule, Why};
+use muster_core::types::{Rule, Why};
 use serde_json::Value;
 
 use super::config_file::{is_false, musters_keys};
@@ -96,7 +96,7 @@ pub fn read_written_flags(paths: &Paths, role: K3sRole) -> Option<FlagValues> {
     Some(
         procedures_of(role)
             .map(|procedure| (procedure.name().to_owned(), effective_value(&keys, &drop_ins, &procedure)))
-            .collect_map(),
+            .collect(),
     )
 }
 
@@ -113,9 +113,9 @@ pub fn parse_server_values(config: &Value) -> FlagValues {
     let keys: Keys = FIELDS
         .iter()
         .filter_map(|(field, flag)| Some(((*flag).to_owned(), config.get(field)?.clone())))
-        .collect_map();
+        .collect();
     let shown = procedures().filter(|procedure| keys.contains_key(procedure.flag));
-    shown.map(|procedure| (procedure.name().to_owned(), value_in(&keys, &procedure))).collect_map()
+    shown.map(|procedure| (procedure.name().to_owned(), value_in(&keys, &procedure))).collect()
 }
 
 /// Puts the `running` values into the settings, and reports the values that were requested instead.

@@ -12,7 +12,7 @@ use muster_core::config::discovery::Cidr;
 use muster_core::config::k3s_flags::is_immutable_flag;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::fault::StartHazard;
-use muster_core::types::{CaHash, CollectMap};
+use muster_core::types::CaHash;
 use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -176,7 +176,7 @@ fn permanent_keys(keys: BTreeMap<String, Value>) -> BTreeMap<String, String> {
     keys.iter()
         .filter(|(key, _)| is_immutable_flag(key))
         .map(|(key, value)| (key.clone(), text(value)))
-        .collect_map()
+        .collect()
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use muster_core::config::discovery::Cidr;
-use muster_core::types::{CollectMap, Unread};
+use muster_core::types::Unread;
 use muster_sys::edge::{exec, fs};
 
 use super::pod_network::RESERVATIONS;
@@ -46,7 +46,7 @@ pub fn find_sandboxes(root: &Path) -> Result<BTreeMap<IpAddr, String>, Unread> {
         }
         Some((address, id.to_owned()))
     };
-    Ok(names.iter().filter_map(read_stranded).collect_map())
+    Ok(names.iter().filter_map(read_stranded).collect())
 }
 
 fn parse_ranges(text: &str) -> Vec<Cidr> {

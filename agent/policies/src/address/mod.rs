@@ -23,7 +23,7 @@ use muster_core::feature::{
 };
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
-use muster_core::types::{CollectMap, Known, Phase, Rule, Why};
+use muster_core::types::{Known, Phase, Rule, Why};
 pub use step::{AddressStep, Duty, Program};
 
 /// After this time without a health check from it, an external load balancer counts as removed.
@@ -180,7 +180,7 @@ pub fn list_peers(seen: View<'_, Address>, settings: &Settings) -> BTreeMap<IpAd
     let voters = list_other_voters(seen).map(|node| (node, SocketAddr::new(node, settings.gossip_port)));
     let live = seen.peers.peers.values().filter(|peer| peer.live && may_hold(&peer.claim));
 
-    voters.chain(live.map(|peer| (peer.claim.address, peer.gossip_address))).collect_map()
+    voters.chain(live.map(|peer| (peer.claim.address, peer.gossip_address))).collect()
 }
 
 fn list_other_voters(seen: View<'_, Address>) -> impl Iterator<Item = IpAddr> {

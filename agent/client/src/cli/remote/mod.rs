@@ -15,7 +15,7 @@ use muster_kube::reports::{PublishedReport, ReportKind};
 use muster_kube::{KubeApi, KubeError};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::{Http, HttpError, MutualTls, Trust};
-use muster_sys::edge::task::Runtime;
+use tokio::runtime::Runtime;
 
 use self::config_file::Kubeconfig;
 use super::status::freshness::{age, is_status_stale};

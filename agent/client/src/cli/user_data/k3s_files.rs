@@ -12,7 +12,6 @@ use muster_config::files::yaml;
 use muster_config::flag_files::{named_by_flags, named_by_registries};
 use muster_core::config::K3sSettings;
 use muster_core::config::k3s_flags::is_for_agents;
-use muster_core::types::CollectMap;
 use muster_sys::edge::fs;
 use serde_json::Value;
 
@@ -330,7 +329,7 @@ impl Collector<'_> {
     /// Refuses a file that k3s could never use, and returns warnings about the others.
     fn check_files(&self) -> anyhow::Result<Vec<String>> {
         let names: BTreeMap<&String, String> =
-            self.files.keys().filter_map(|path| Some((path, self.name_in_revision(path)?))).collect_map();
+            self.files.keys().filter_map(|path| Some((path, self.name_in_revision(path)?))).collect();
         let mut warnings = Vec::new();
 
         for (path, file) in &self.files {

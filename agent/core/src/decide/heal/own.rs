@@ -16,7 +16,7 @@ use crate::decide::plan::{Act, STEADY_TICK, commits, plan_discard_data, waits};
 use crate::decide::rules::{Case, RuleResult};
 use crate::gossip::{Role, WantedRole};
 use crate::ledger::Data;
-use crate::types::{CollectMap, Datastore, Known, Phase, Rule, Why};
+use crate::types::{Datastore, Known, Phase, Rule, Why};
 
 /// Handles an agent that was ordered to become a server.
 pub(in crate::decide) fn obey_promotion(case: &Case<'_>) -> Option<RuleResult> {
@@ -78,7 +78,7 @@ pub(in crate::decide) fn find_changed_voters(seen: &Observed) -> Option<BTreeMap
     }
     // Save them even while a learner joins: the power may fail then.
     let voters: BTreeMap<String, IpAddr> =
-        voters(members).filter_map(|member| Some((member.node.clone(), member.address?))).collect_map();
+        voters(members).filter_map(|member| Some((member.node.clone(), member.address?))).collect();
     (!voters.is_empty() && voters != seen.record.voters).then_some(voters)
 }
 

@@ -11,7 +11,7 @@ use crate::decide::rules::{Case, MemberRule, RuleResult, run_until_plan};
 use crate::decide::{by_hand, damage, database, heal, shared_settings};
 use crate::gossip::{Ask, Claim, Role};
 use crate::ledger::{Data, Record};
-use crate::types::{CollectMap, Datastore, Known, Phase, Rule, Why};
+use crate::types::{Datastore, Known, Phase, Rule, Why};
 
 /// The first matching rule decides. Safety depends on the order.
 const JOINING: &[MemberRule] = &[
@@ -103,8 +103,7 @@ fn records_membership_from_etcd_log(case: &Case<'_>) -> Option<RuleResult> {
     }
     let voting_peers =
         seen.claims_in_cluster(certificate).map(|(claim, _)| claim).filter(|claim| claim.votes());
-    let mut voters: BTreeMap<_, _> =
-        voting_peers.map(|claim| (claim.name.clone(), claim.address)).collect_map();
+    let mut voters: BTreeMap<_, _> = voting_peers.map(|claim| (claim.name.clone(), claim.address)).collect();
     // The founder was the first voter.
     if voters.is_empty() {
         voters.insert(certificate.founder_name.clone(), certificate.founder_address);

@@ -21,7 +21,7 @@ use super::observed::Observed;
 use crate::backup::{Ambiguity, HEARTBEAT_SILENCE, Heartbeat, Roster, StoreContents};
 use crate::config::Settings;
 use crate::gossip::{Claim, NoVote, Role};
-use crate::types::{CollectMap, Datastore, Instance};
+use crate::types::{Datastore, Instance};
 
 /// How long the heartbeat must be silent where no cloud can prove a loss.
 const UNPROVEN_SILENCE: Duration = Duration::from_secs(300);
@@ -119,7 +119,7 @@ fn missing_servers(seen: &Observed) -> BTreeMap<&Instance, &str> {
     let newer_servers = seen.heard().filter(|claim| may_postdate_roster(seen, roster, claim));
     let from_gossip = newer_servers.filter_map(|claim| Some((claim.instance.as_ref()?, &*claim.name)));
 
-    in_roster.chain(from_gossip).filter(|(instance, _)| !is_instance_live(seen, instance)).collect_map()
+    in_roster.chain(from_gossip).filter(|(instance, _)| !is_instance_live(seen, instance)).collect()
 }
 
 /// The instances whose fate decides whether the cluster, or a restore of it, is lost.

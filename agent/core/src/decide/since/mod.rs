@@ -10,7 +10,7 @@ pub(super) mod vanished;
 
 use std::collections::BTreeMap;
 
-use crate::types::{CollectMap, Instant};
+use crate::types::Instant;
 
 pub use ages::Since;
 pub use departures::Departures;
@@ -23,7 +23,7 @@ fn track_each<K: Ord>(began: &mut BTreeMap<K, Instant>, now: Instant, keys: impl
         let since = began.get(&key).copied().unwrap_or(now);
         (key, since)
     });
-    *began = aged.collect_map();
+    *began = aged.collect();
 }
 
 /// Records since when a fact has held.

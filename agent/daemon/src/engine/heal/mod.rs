@@ -20,7 +20,7 @@ use muster_core::k3s::K3sRole;
 use muster_core::ledger::Record;
 use muster_core::status::StatusVitals;
 use muster_core::types::labels::{IDENTITY, INSTANCE, ORDER, SCALE_DOWN_DISABLED};
-use muster_core::types::{CollectMap, Instant, Known};
+use muster_core::types::{Instant, Known};
 use muster_k3s::facts::K3sFacts;
 use muster_k3s::loopback;
 use muster_kube::NodeInfo;
@@ -92,7 +92,7 @@ impl RealWorld {
             inner.map_or_else(|_| path.to_owned(), |inner| inner.display().to_string())
         };
         vitals.certificates =
-            self.k3s.certificates().iter().map(|cert| (relative_path(&cert.path), cert.ends)).collect_map();
+            self.k3s.certificates().iter().map(|cert| (relative_path(&cert.path), cert.ends)).collect();
         vitals.out_of_memory = self.health.k3s_deaths.status(now, &self.health.memory_shortage.get(now));
         vitals.datastore = self.database.status(now);
         vitals

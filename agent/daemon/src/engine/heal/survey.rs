@@ -15,7 +15,7 @@ use muster_core::decide::{Drains, Observed, SurveyReading};
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::lease::{self, LeaseAction, LeaseTracker};
 use muster_core::types::labels::{CORDONED, DESTROYED};
-use muster_core::types::{CollectMap, Instant, Known, brief, chain, server_url, try_known, try_yes};
+use muster_core::types::{Instant, Known, brief, chain, server_url, try_known, try_yes};
 use muster_k3s::Paths;
 use muster_kube::drain::{Drain, Pod, find_reboot_blocker, refused_evictions, stopping_pods};
 use muster_kube::{KubeApi, KubeReader};
@@ -522,7 +522,7 @@ impl Surveyor {
             let surveyor = self.clone();
             probes.spawn(async move { (address, surveyor.reach(address).await) });
         }
-        probes.join_all().await.into_iter().collect_map()
+        probes.join_all().await.into_iter().collect()
     }
 
     /// Probes a server's supervisor, then its API or its etcd. etcd speaks only gRPC on that port, so any reply to

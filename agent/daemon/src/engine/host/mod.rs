@@ -21,8 +21,8 @@ use muster_core::types::{Instant, Known, Rule, Why, chain};
 use muster_host::{HostPlan, HostRequirements, LocalMachine, Machine, SlowCheckResults};
 use muster_k3s::config::render::DEFAULT_SHUTDOWN_GRACE;
 use muster_sys::edge::clock;
-use muster_sys::edge::task::try_blocking;
 use tokio::sync::{Notify, watch};
+use tokio::task::spawn_blocking;
 
 use self::path_mtu::PathSensor;
 use self::probes::{ClockSensor, DiskSensor, HazardSensor, PortSensor};
@@ -301,7 +301,7 @@ async fn measure(data_dir: PathBuf, limits: Limits) -> Option<SlowCheckResults> 
         muster_host::measure_space(&mut seen, &data_dir, &limits);
         seen
     };
-    let seen = try_blocking(examine).await.ok()?;
+    let seen = spawn_blocking(examine).await.ok()?;
     let class = muster_host::fitness(&seen, &limits)?;
     if let Known::Yes(measured) = &seen.measured {
         tracing::info!(

@@ -12,9 +12,9 @@ use muster_core::ledger::Data;
 use muster_core::types::{Instant, Known, Why};
 use muster_host::{HostRequirements, OpenPorts, ProbeTarget, SlowCheckResults};
 use muster_sys::edge::clock::{self, ClockSync};
-use muster_sys::edge::task::try_blocking;
 use muster_sys::ledger;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 
 use super::peer_ports::{PROBE_INTERVAL, PeerPorts, server_ports};
 use super::{HOST_SLOW_INTERVAL, list_tolerated_faults, warn};
@@ -62,7 +62,7 @@ impl Sensor for HazardSensor {
 
         let wanted = self.wanted.clone();
         let find_hazards = move || list_hazards(&muster_host::Tree::new(Path::new("/")), &wanted);
-        if let Ok(hazards) = try_blocking(find_hazards).await {
+        if let Ok(hazards) = spawn_blocking(find_hazards).await {
             output.publish(hazards);
         }
         if output.peek(Vec::is_empty) { HAZARD_INTERVAL } else { HOST_SLOW_INTERVAL }
@@ -201,7 +201,7 @@ impl Sensor for DiskSensor {
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
         let (sensor, now) = (self.clone(), clock::now());
         let check = move || sensor.is_due(now).then(|| sensor.check());
-        if let Ok(Some(measurements)) = try_blocking(check).await {
+        if let Ok(Some(measurements)) = spawn_blocking(check).await {
             (self.measurements, self.checked_at) = (measurements.clone(), now);
             output.publish(Some(measurements));
         }

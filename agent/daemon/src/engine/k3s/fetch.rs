@@ -20,9 +20,9 @@ use muster_k3s::release::peers::Peers;
 use muster_k3s::release::{Arch, list_self_verified_mirrors};
 use muster_k3s::upgrade::{kept, unpacked};
 use muster_sys::edge::fs::{self, FsError};
-use muster_sys::edge::task::try_blocking;
 use muster_sys::edge::{clock, task};
 use tokio::sync::{Notify, watch};
+use tokio::task::spawn_blocking;
 
 use crate::engine::tasks::Job;
 
@@ -274,7 +274,7 @@ struct Attempt {
 impl Attempt {
     async fn run(self, cancellation: impl Future<Output = ()>) -> anyhow::Result<Option<String>> {
         let attempt = self.clone();
-        if try_blocking(move || attempt.reuse_local_binary()).await?? {
+        if spawn_blocking(move || attempt.reuse_local_binary()).await?? {
             RunBinary.relabel(&self.target).await;
             let version = self.k3s.version;
             tracing::info!(%version, beside = self.is_staging, "this k3s was here already");

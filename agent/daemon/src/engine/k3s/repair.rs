@@ -16,9 +16,9 @@ use muster_k3s::service::end_pods::EndPods;
 use muster_k3s::{Paths, is_read_only};
 use muster_sys::edge::clock;
 use muster_sys::edge::fs::state::StateFile;
-use muster_sys::edge::task::try_blocking;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
 
 use super::K3s;
 use crate::engine::tasks::{Job, Output, Sensor};
@@ -116,7 +116,7 @@ impl FileCheck {
 
 async fn find(paths: &Paths, scope: Scope) -> DamageSeen {
     let paths = paths.clone();
-    try_blocking(move || damage::find(&paths, scope)).await.unwrap_or_else(|_| DamageSeen {
+    spawn_blocking(move || damage::find(&paths, scope)).await.unwrap_or_else(|_| DamageSeen {
         unread: Some(Unread::new("k3s's files", "the check has failed")),
         is_log_unverified: true,
         ..DamageSeen::default()
@@ -307,7 +307,7 @@ impl K3s {
             let unit = init.state(role.service()).await.into_result()?;
             anyhow::ensure!(unit.is_none_or(|unit| unit.is_down()), "k3s was started during the repair");
 
-            try_blocking(move || damage::move_aside(&paths, &files)).await?
+            spawn_blocking(move || damage::move_aside(&paths, &files)).await?
         });
     }
 }

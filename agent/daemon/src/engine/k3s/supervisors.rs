@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use muster_core::config::Settings;
 use muster_core::ledger::Record;
-use muster_core::types::{CaHash, CollectMap, Instant, Known, MemberSeen, Secret, server_url};
+use muster_core::types::{CaHash, Instant, Known, MemberSeen, Secret, server_url};
 use muster_k3s::CaBundle;
 use muster_k3s::config::permanent::Permanent;
 use muster_k3s::supervisor::SupervisorApi;
@@ -157,7 +157,7 @@ impl Supervisors {
             Some(permanent) => permanent.to_first_ca(bundle.hash().clone()),
             None => bundle.hash().clone(),
         };
-        self.checks.iter().map(|(address, (_, served))| (*address, served.as_ref().map(hash))).collect_map()
+        self.checks.iter().map(|(address, (_, served))| (*address, served.as_ref().map(hash))).collect()
     }
 
     /// The members of the cluster, as a server listed them.
@@ -175,7 +175,7 @@ impl Supervisors {
 
     /// The CAs that are served at the configured API addresses.
     pub(crate) fn api(&self) -> BTreeMap<String, Known<CaHash>> {
-        self.api.iter().map(|(address, (_, answer))| (address.clone(), answer.clone())).collect_map()
+        self.api.iter().map(|(address, (_, answer))| (address.clone(), answer.clone())).collect()
     }
 }
 

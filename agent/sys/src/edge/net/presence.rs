@@ -6,7 +6,6 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use muster_core::types::CollectMap;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -31,7 +30,7 @@ pub async fn probe_all(addresses: Vec<IpAddr>, ports: [u16; 2]) -> BTreeMap<IpAd
     for address in addresses {
         probes.spawn(async move { (address, probe(address, ports).await) });
     }
-    probes.join_all().await.into_iter().collect_map()
+    probes.join_all().await.into_iter().collect()
 }
 
 async fn probe(address: IpAddr, ports: [u16; 2]) -> Presence {
