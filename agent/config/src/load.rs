@@ -203,7 +203,11 @@ pub fn load_with(
 
     let Warnings { notes, doubtful_values, insecure_files } = Warnings::collect(notes, merged, &tolerated);
     effective.write_flags_into(&mut settings.k3s);
-    let Effective { values, overridden, permanent_warning, .. } = effective;
+    let Effective { values, mut overridden, permanent_warning, .. } = effective;
+    if let Some(stored) = sources.resolve_stored_pools(&revision) {
+        settings.pools = check::pools::read_stored_pools(&stored);
+        overridden.extend(sources.list_pool_overrides());
+    }
     Ok(Loaded {
         settings,
         values,

@@ -2,6 +2,7 @@
 //! machine is lost and the user has marked it as expendable, Muster "frees" it: it replaces the claim by an empty one,
 //! so that the pod can start elsewhere. Meanwhile, the volume's annotation `REPLACEMENT` holds the new claim.
 
+pub(crate) mod by_node;
 mod mounts;
 pub mod rebind;
 
@@ -44,10 +45,7 @@ pub fn read_recorded_claims(node: &NodeInfo) -> Vec<String> {
 impl KubeReader<'_> {
     /// The claims, as `namespace/name`, whose volumes only this machine can use.
     pub async fn local_volumes(&self, node: &NodeInfo) -> Known<Vec<String>> {
-        let is_here = |volume: &&Volume| list_pins(volume).any(|pin| pin.selects(node));
-        let list = self.find(VOLUMES, LIST_BYTES, "the volumes".to_owned()).await;
-
-        list.map(|list: List<Volume>| list.items.iter().filter(is_here).filter_map(full_claim_name).collect())
+        self.read_volumes_by_node().await.map(|volumes| volumes.list_claims(node))
     }
 
     /// The node of each claim that has a local volume.

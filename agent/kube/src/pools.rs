@@ -16,7 +16,7 @@ use serde_json::{Map, Value, json};
 
 use super::objects::Labels;
 use super::objects::node::Taint;
-use super::taints::{Tenants, parse};
+use super::taints::{Destination, Surroundings, Tenants, parse};
 use super::{KubeApi, KubeReader, NODE_ARGUMENTS, NodeInfo};
 
 /// The most values that are read for a flag. A worker publishes its own flags, so their number needs a limit.
@@ -82,6 +82,11 @@ fn list_values<'a>(arguments: &'a [String], flag: &'a str) -> impl Iterator<Item
 /// The pool that a machine has chosen in its settings, and has put in a label of its Node.
 pub fn pool_of(node: &NodeInfo) -> Option<&str> {
     node.labels.get(POOL_LABEL).map(String::as_str)
+}
+
+/// Whether the Node has yet to get the labels and taints of its pools for the first time.
+pub fn is_new(node: &NodeInfo) -> bool {
+    Applied::read(node).is_none() || node.taints.iter().any(is_startup_taint)
 }
 
 /// The wanted taints that a Node has only with a weaker effect.
@@ -182,28 +187,6 @@ impl<'a> NodeUpdate<'a> {
         Self { node, record, wanted, flags, zone, is_incomplete }
     }
 
-    /// Keeps everything that Muster has set. A server uses this while its own settings may not be the cluster's.
-    pub fn without_removals(mut self) -> Self {
-        for (key, value) in &self.record.labels {
-            if self.node.labels.get(key) == Some(value) {
-                self.wanted.labels.insert(key.clone(), value.clone());
-            }
-        }
-
-        // A weakened taint is kept in its wanted form, so that it can still get its full effect later.
-        let mut kept_taints = self.record.weakened.clone();
-        let weakened = parse_all(&self.record.weakened);
-        for taint in &self.node.taints {
-            let is_weakened = weakened.iter().any(|other| other.key == taint.key);
-            if self.record.taints.contains(&taint.to_string()) && !is_weakened {
-                kept_taints.push(taint.to_string());
-            }
-        }
-        kept_taints.append(&mut self.wanted.taints);
-        self.wanted.taints = kept_taints;
-        self
-    }
-
     /// The update for a new server that Muster 0.7.0 may have promoted without leaving a record. Its Node may then
     /// still have the taints of an agent. `None` if the Node has a record.
     pub fn for_promoted(node: &'a NodeInfo, pools: &Pools, k3s: &K3sSettings) -> Option<Self> {
@@ -235,6 +218,11 @@ impl<'a> NodeUpdate<'a> {
 
     fn adds_taint(&self) -> bool {
         self.list_wanted_taints().iter().any(|wanted| !has_taint(&self.node.taints, wanted))
+    }
+
+    /// Whether the Node has all that it should, except for the full effect of a taint that its pods have prevented.
+    pub fn only_awaits_pods(&self) -> bool {
+        self.adds_taint() && self.build_patch(&Tenants::unread()).is_none()
     }
 
     /// The taint with the effect that it gets now. While the Node is cordoned or down, its pods may be away only
@@ -355,21 +343,59 @@ fn has_taint(taints: &[Taint], taint: &Taint) -> bool {
     taints.iter().any(|other| other.to_string() == taint.to_string())
 }
 
+/// The labels and taints that a Node has after a patch.
+fn predict(node: &NodeInfo, patch: &Value) -> Destination {
+    let mut labels = node.labels.clone();
+    for (key, value) in patch["metadata"]["labels"].as_object().into_iter().flatten() {
+        match value.as_str() {
+            Some(value) => labels.insert(key.clone(), value.to_owned()),
+            None => labels.remove(key),
+        };
+    }
+    let taints = Vec::deserialize(&patch["spec"]["taints"]).unwrap_or_else(|_| node.taints.clone());
+    Destination { labels, taints }
+}
+
 impl KubeReader<'_> {
-    pub async fn plan_update(&self, update: &NodeUpdate<'_>) -> anyhow::Result<Option<Value>> {
-        let tenants =
-            if update.adds_taint() { self.read_tenants(update.node).await? } else { Tenants::default() };
+    pub async fn plan_update(
+        &self,
+        update: &NodeUpdate<'_>,
+        surroundings: &mut Surroundings,
+    ) -> anyhow::Result<Option<Value>> {
+        let tenants = if update.adds_taint() {
+            self.read_tenants(update.node, surroundings).await?
+        } else {
+            Tenants::default()
+        };
         Ok(update.build_patch(&tenants))
     }
 }
 
 impl KubeApi<'_> {
-    /// Fails with a conflict if the Node has changed since it was read.
+    /// Updates a single Node. Fails with a conflict if it has changed since it was read.
     pub async fn update_node(&self, update: &NodeUpdate<'_>) -> anyhow::Result<()> {
-        if let Some(patch) = self.plan_update(update).await? {
-            self.merge_node(&update.node.name, patch, Some(&update.node.uid)).await?;
+        let mut surroundings =
+            if update.adds_taint() { self.survey_nodes().await?.1 } else { Surroundings::default() };
+        self.update_node_in_pass(update, &mut surroundings).await
+    }
+
+    /// As [`Self::update_node`], for one of many Nodes.
+    pub async fn update_node_in_pass(
+        &self,
+        update: &NodeUpdate<'_>,
+        surroundings: &mut Surroundings,
+    ) -> anyhow::Result<()> {
+        let Some(patch) = self.plan_update(update, surroundings).await? else { return Ok(()) };
+        let node = update.node;
+        let changed = predict(node, &patch);
+
+        let result = self.merge_node(&node.name, patch, Some(&node.uid)).await;
+        match result {
+            Ok(()) => surroundings.destinations.replace(&node.name, changed),
+            // Its state is unknown now, so no pod may count on it.
+            Err(_) => surroundings.destinations.remove(&node.name),
         }
-        Ok(())
+        Ok(result?)
     }
 }
 

@@ -3,21 +3,87 @@
 //! **A taint that Muster adds evicts no pod, and leaves none without a Node to run on.** Each taint gets the
 //! strongest effect that allows this.
 
+use std::collections::BTreeMap;
+
+use anyhow::anyhow;
 use muster_core::types::labels;
 
-use super::objects::List;
+use super::local_volumes::by_node::VolumesByNode;
+use super::objects::Labels;
 use super::objects::node::{Node, Taint};
 use super::objects::pod::Pod;
 use super::objects::scheduling::{PREFER_NO_SCHEDULE, Scheduling};
-use super::{KubeReader, NodeInfo};
+use super::{KubeError, KubeReader, NodeInfo};
 
 const NO_SCHEDULE: &str = "NoSchedule";
 const EFFECTS: [&str; 3] = [PREFER_NO_SCHEDULE, NO_SCHEDULE, "NoExecute"];
-/// Only the first 200 Nodes are read. A pod that none of them would accept counts as pinned to its own Node.
-const FIRST_NODES: &str = "/api/v1/nodes?limit=200";
-const LIST_BYTES: usize = 16 * 1024 * 1024;
 /// The `nodeName` of a pod that is not scheduled yet.
 const NO_NODE: &str = "";
+
+/// What a pass over many Nodes knows of the whole cluster. Each list is read once per pass, and not for each Node.
+#[derive(Default)]
+pub struct Surroundings {
+    pub(crate) destinations: Destinations,
+    /// Read when the first Node needs a taint. A failure is kept, too, so that no further Node repeats the requests.
+    demands: Option<Result<Demands, String>>,
+}
+
+/// What may need a Node without running there.
+struct Demands {
+    volumes: VolumesByNode,
+    unscheduled_pods: Vec<Pod>,
+}
+
+/// The Nodes to which pods can move: those that are Ready and not cordoned.
+#[derive(Default)]
+pub(crate) struct Destinations {
+    by_name: BTreeMap<String, Destination>,
+    /// The Nodes that have accepted a pod. Most pods are alike, so trying these first avoids a search for each.
+    proven: Vec<String>,
+}
+
+pub(crate) struct Destination {
+    pub(crate) labels: Labels,
+    pub(crate) taints: Vec<Taint>,
+}
+
+impl Destinations {
+    fn of(nodes: &[Node]) -> Self {
+        let mut destinations = Self::default();
+        for node in nodes.iter().filter(|node| node.is_available()) {
+            let destination =
+                Destination { labels: node.metadata.labels.clone(), taints: node.spec.taints.clone() };
+            destinations.by_name.insert(node.metadata.name.clone(), destination);
+        }
+        destinations
+    }
+
+    /// Notes a change of a Node. Otherwise a pass could taint every Node, each because the others accept its pods.
+    pub(crate) fn replace(&mut self, name: &str, changed: Destination) {
+        if let Some(destination) = self.by_name.get_mut(name) {
+            *destination = changed;
+        }
+    }
+
+    pub(crate) fn remove(&mut self, name: &str) {
+        self.by_name.remove(name);
+    }
+
+    /// Whether any Node but the one named `own` would accept the pod.
+    fn has_other_node(&mut self, scheduling: &Scheduling, own: &str) -> bool {
+        let accepts = |(name, node): &(&String, &Destination)| {
+            name.as_str() != own && scheduling.fits(&node.labels, &node.taints)
+        };
+        if self.proven.iter().filter_map(|name| self.by_name.get_key_value(name)).any(|node| accepts(&node)) {
+            return true;
+        }
+
+        // A pass changes the Nodes in the order of their names, so the last one stays usable for longest.
+        let Some((name, _)) = self.by_name.iter().rfind(accepts) else { return false };
+        self.proven.push(name.clone());
+        true
+    }
+}
 
 /// The pods that a new taint on a Node could harm.
 #[derive(Default)]
@@ -35,22 +101,45 @@ struct Tenant {
 }
 
 impl KubeReader<'_> {
-    pub(crate) async fn read_tenants(&self, node: &NodeInfo) -> anyhow::Result<Tenants> {
-        let pods = self.list_pods_on(&node.name).await?;
-        let claims = self.local_volumes(node).await.into_result()?.unwrap_or_default();
-        let mut others: List<Node> = self.read(FIRST_NODES, LIST_BYTES, "the list of nodes").await?;
-        others.items.retain(|other| other.metadata.name != node.name);
+    /// Begins a pass over all Nodes. Their orders may be forged, as in [`Self::nodes_as_written`].
+    pub async fn survey_nodes(&self) -> Result<(Vec<NodeInfo>, Surroundings), KubeError> {
+        let nodes: Vec<Node> = self.read_all("/api/v1/nodes").await?;
+        let surroundings = Surroundings { destinations: Destinations::of(&nodes), demands: None };
+        Ok((nodes.into_iter().map(NodeInfo::from).collect(), surroundings))
+    }
 
-        let mut tenants = Tenants::of(pods, &claims, &others.items);
-        let this_node: Node = self.read_object(&format!("/api/v1/nodes/{}", node.name)).await?;
-        let unscheduled_pods = self.list_pods_on(NO_NODE).await?;
-        tenants.add_waiting(unscheduled_pods, &this_node, &others.items);
+    async fn read_demands(&self) -> anyhow::Result<Demands> {
+        let volumes = self.read_volumes_by_node().await.into_result()?.unwrap_or_default();
+        Ok(Demands { volumes, unscheduled_pods: self.list_pods_on(NO_NODE).await? })
+    }
+
+    /// The Node's own pods are read anew, because a pod that has arrived during the pass must not be evicted.
+    pub(crate) async fn read_tenants(
+        &self,
+        node: &NodeInfo,
+        surroundings: &mut Surroundings,
+    ) -> anyhow::Result<Tenants> {
+        let demands = match surroundings.demands.take() {
+            Some(demands) => demands,
+            None => self.read_demands().await.map_err(|error| format!("{error:#}")),
+        };
+        let demands = surroundings.demands.insert(demands).as_ref().map_err(|cause| anyhow!("{cause}"))?;
+        let pods = self.list_pods_on(&node.name).await?;
+
+        let destinations = &mut surroundings.destinations;
+        let mut tenants = Tenants::of(node, pods, &demands.volumes.list_claims(node), destinations);
+        tenants.add_waiting(node, &demands.unscheduled_pods, destinations);
         Ok(tenants)
     }
 }
 
 impl Tenants {
-    pub(crate) fn of(pods: Vec<Pod>, local_claims: &[String], other_nodes: &[Node]) -> Self {
+    pub(crate) fn of(
+        node: &NodeInfo,
+        pods: Vec<Pod>,
+        local_claims: &[String],
+        destinations: &mut Destinations,
+    ) -> Self {
         let mut tenants = Vec::new();
         let mut unused_claims = local_claims.to_vec();
         for pod in pods.into_iter().filter(|pod| !pod.has_ended() && !pod.belongs_to_node()) {
@@ -59,11 +148,9 @@ impl Tenants {
             unused_claims.retain(|claim| !claims.contains(claim));
 
             let has_local_volume = claims.iter().any(|claim| local_claims.contains(claim));
-            let has_other_node = other_nodes.iter().any(|node| pod.spec.scheduling.allows(node));
-            tenants.push(Tenant {
-                scheduling: pod.spec.scheduling,
-                is_pinned: has_local_volume || !has_other_node,
-            });
+            let is_pinned =
+                has_local_volume || !destinations.has_other_node(&pod.spec.scheduling, &node.name);
+            tenants.push(Tenant { scheduling: pod.spec.scheduling, is_pinned });
         }
         // An unused local volume stands for a future pod that has no tolerations.
         if !unused_claims.is_empty() {
@@ -72,19 +159,26 @@ impl Tenants {
         Self { all: tenants, may_have_absent_pods: false }
     }
 
+    /// For a Node whose pods were not read. Its weakened taints stay as they are.
+    pub(crate) fn unread() -> Self {
+        Self { all: Vec::new(), may_have_absent_pods: true }
+    }
+
     /// Adds the unscheduled pods that only `node` would accept. Such pods wait after a drain or a reboot.
     /// Also sets `may_have_absent_pods`.
-    fn add_waiting(&mut self, pods: Vec<Pod>, node: &Node, other_nodes: &[Node]) {
-        self.may_have_absent_pods = !node.is_available();
-        for pod in pods.into_iter().filter(|pod| pod.spec.node_name.is_none() && !pod.belongs_to_node()) {
-            let scheduling = pod.spec.scheduling;
-            // Kubernetes's own taints, such as a cordon's, are temporary, so they are ignored. A new Node still has
-            // Muster's startup taint, which does count, so no waiting pod becomes its tenant.
-            let allows_pod =
-                |taint: &Taint| labels::is_system_taint(&taint.key) || scheduling.tolerates(taint);
-            let fits = scheduling.selects(node) && node.spec.taints.iter().all(allows_pod);
-            if fits && !other_nodes.iter().any(|other| scheduling.allows(other)) {
-                self.all.push(Tenant { scheduling, is_pinned: true });
+    fn add_waiting(&mut self, node: &NodeInfo, pods: &[Pod], destinations: &mut Destinations) {
+        self.may_have_absent_pods = !destinations.by_name.contains_key(&node.name);
+        // Kubernetes's own taints, such as a cordon's, are temporary, so they are ignored. A new Node still has
+        // Muster's startup taint, which does count, so no waiting pod becomes its tenant.
+        let lasting_taints =
+            Vec::from_iter(node.taints.iter().filter(|taint| !labels::is_system_taint(&taint.key)));
+
+        for pod in pods.iter().filter(|pod| pod.spec.node_name.is_none() && !pod.belongs_to_node()) {
+            let scheduling = &pod.spec.scheduling;
+            if scheduling.fits(&node.labels, lasting_taints.iter().copied())
+                && !destinations.has_other_node(scheduling, &node.name)
+            {
+                self.all.push(Tenant { scheduling: scheduling.clone(), is_pinned: true });
             }
         }
     }

@@ -9,7 +9,7 @@ pub(super) mod k3s_keys;
 pub(super) mod names;
 mod networks;
 pub(super) mod node_labels;
-mod pools;
+pub(super) mod pools;
 pub(super) mod remarks;
 pub(super) mod words;
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{bail, ensure};
 use muster_core::config::k3s_flags::{FlagOwner, describes_one_machine, owner_of_flag, plain_key};
-use muster_core::config::pools::{AGENTS, POOL_LABEL, Pool, Pools, SERVERS, is_role_pool};
+use muster_core::config::pools::{AGENTS, POOL_LABEL, Pool, PoolSource, Pools, SERVERS, is_role_pool};
 use muster_core::types::labels;
 use serde_json::Value;
 
@@ -15,8 +15,15 @@ use super::k3s_keys::{self, strings};
 use super::{Checker, node_labels};
 use crate::items;
 use crate::keys::Key;
+use crate::merge::Merged;
 use crate::problem::{ConfigError, MAX_PROBLEMS, shortened};
 use crate::show::displayable_key;
+
+/// The pools in the cluster's stored settings. The servers have validated those before they stored them.
+pub(crate) fn read_stored_pools(merged: &Merged) -> Pools {
+    let mut check = Checker { merged, problems: Vec::new(), warnings: Vec::new() };
+    Pools { source: PoolSource::Cluster, ..check.pools() }
+}
 
 impl Checker<'_> {
     /// The pool that this machine names. It need not be defined yet, because its section may come with a revision.
@@ -49,7 +56,7 @@ impl Checker<'_> {
                 self.problems.push(ConfigError::Refused { key, value: "***".into(), place, reason });
             }
         }
-        Pools(pools)
+        Pools { by_name: pools, source: PoolSource::OwnFiles }
     }
 }
 

@@ -8,6 +8,7 @@ mod flags;
 mod import;
 mod own_values;
 mod permanent;
+mod pools;
 
 use std::collections::BTreeMap;
 use std::fmt;

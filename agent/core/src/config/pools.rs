@@ -23,24 +23,45 @@ pub struct Pool {
     pub taints: Vec<String>,
 }
 
-/// The pools by their names.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Pools(pub BTreeMap<String, Pool>);
+pub struct Pools {
+    pub by_name: BTreeMap<String, Pool>,
+    pub source: PoolSource,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum PoolSource {
+    /// The cluster's stored settings, which are the same on every machine.
+    #[default]
+    Cluster,
+    /// This machine's files, because the cluster stores no pools. An adopted cluster imports no settings.
+    OwnFiles,
+}
+
+impl<const N: usize> From<[(&str, Pool); N]> for Pools {
+    fn from(pools: [(&str, Pool); N]) -> Self {
+        Self {
+            by_name: pools.map(|(name, pool)| (name.to_owned(), pool)).into(),
+            source: PoolSource::Cluster,
+        }
+    }
+}
 
 impl Pools {
     /// The pool that a machine names. `None` for a role's pool, so that an agent cannot get the servers' labels.
     pub fn find_named(&self, name: &str) -> Option<&Pool> {
-        if is_role_pool(name) { None } else { self.0.get(name) }
+        if is_role_pool(name) { None } else { self.by_name.get(name) }
     }
 
     pub fn list_names(&self) -> Vec<&str> {
-        self.0.keys().map(String::as_str).filter(|name| !is_role_pool(name)).collect()
+        self.by_name.keys().map(String::as_str).filter(|name| !is_role_pool(name)).collect()
     }
 
     /// The labels and taints of one Node. Its named pool wins over its role's: the named pool's taints come first,
     /// because the first of two conflicting taints is applied.
     pub fn for_node(&self, is_server: bool, name: Option<&str>) -> Pool {
-        let mut merged = self.0.get(if is_server { SERVERS } else { AGENTS }).cloned().unwrap_or_default();
+        let mut merged =
+            self.by_name.get(if is_server { SERVERS } else { AGENTS }).cloned().unwrap_or_default();
         if let Some(named) = name.and_then(|name| self.find_named(name)) {
             merged.labels.extend(named.labels.clone());
             merged.taints = [named.taints.clone(), merged.taints].concat();
@@ -88,7 +109,7 @@ mod tests {
     #[test]
     fn a_named_pool_adds_to_that_of_the_role_and_no_agent_can_name_the_servers() {
         let all = [(SERVERS, pool("control", "s")), (AGENTS, pool("work", "a")), ("gpu", pool("gpu", "g"))];
-        let pools = Pools(all.map(|(name, pool)| (name.to_owned(), pool)).into());
+        let pools = Pools::from(all);
 
         let promoted = pools.for_node(true, Some("gpu"));
         assert_eq!(promoted.labels["tier"], "gpu");

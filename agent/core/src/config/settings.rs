@@ -407,6 +407,7 @@ pub struct Settings {
     pub backups: BackupSettings,
     /// The pool that this machine names. Its flags are part of `k3s`.
     pub pool: Option<String>,
+    /// The pools that the cluster stores, even if this machine's files have others.
     pub pools: Pools,
 }
 

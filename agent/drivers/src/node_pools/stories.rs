@@ -45,7 +45,7 @@ impl Story for World {
 
     fn configure(&mut self, _: &Outside, settings: &mut Settings) {
         let labels = [("new".to_owned(), "1".to_owned())].into();
-        settings.pools.0.insert("gpu".to_owned(), Pool { labels, taints: vec!["new:NoSchedule".to_owned()] });
+        settings.pools = [("gpu", Pool { labels, taints: vec!["new:NoSchedule".to_owned()] })].into();
     }
 
     fn is_at_goal(&self, outside: &Outside) -> bool {

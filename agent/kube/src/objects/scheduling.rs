@@ -10,7 +10,7 @@ use super::volume::NodeTerm;
 
 pub const PREFER_NO_SCHEDULE: &str = "PreferNoSchedule";
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Scheduling {
     node_selector: Labels,
@@ -18,25 +18,25 @@ pub struct Scheduling {
     tolerations: Vec<Toleration>,
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Affinity {
     node_affinity: NodeAffinity,
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 struct NodeAffinity {
     #[serde(rename = "requiredDuringSchedulingIgnoredDuringExecution")]
     required: Option<NodeSelector>,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct NodeSelector {
     node_selector_terms: Vec<NodeTerm>,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Toleration {
     key: Option<String>,
@@ -64,14 +64,16 @@ impl Scheduling {
 
     /// Whether the scheduler may use this Node. Resources and the affinity to other pods are not checked.
     pub fn allows(&self, node: &Node) -> bool {
-        node.is_available()
-            && self.selects(node)
-            && node.spec.taints.iter().all(|taint| self.tolerates(taint))
+        node.is_available() && self.fits(&node.metadata.labels, &node.spec.taints)
     }
 
-    /// Whether its selector and affinity match the labels of this Node.
-    pub fn selects(&self, node: &Node) -> bool {
-        let labels = &node.metadata.labels;
+    /// Whether it selects a Node with these labels, and tolerates these taints.
+    pub fn fits<'a>(&self, labels: &Labels, taints: impl IntoIterator<Item = &'a Taint>) -> bool {
+        self.selects(labels) && taints.into_iter().all(|taint| self.tolerates(taint))
+    }
+
+    /// Whether its selector and affinity match the labels of a Node.
+    fn selects(&self, labels: &Labels) -> bool {
         // A term with `matchFields` pins the pod to one Node by name, and counts as not met.
         let is_met = |term: &NodeTerm| {
             term.match_fields.is_empty()

@@ -89,7 +89,7 @@ struct NodeSelector {
     node_selector_terms: Vec<NodeTerm>,
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct NodeTerm {
     pub match_expressions: Vec<Requirement>,

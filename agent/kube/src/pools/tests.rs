@@ -9,7 +9,7 @@ const DEDICATED: &str = "dedicated=servers:NoExecute";
 fn pool(name: &str, labels: &str, taints: &str) -> Pools {
     let labels = labels.split_whitespace().map(|text| labels::parse(text).unwrap()).collect();
     let taints = taints.split_whitespace().map(str::to_owned).collect();
-    Pools([(name.to_owned(), Pool { labels, taints })].into())
+    Pools::from([(name, Pool { labels, taints })])
 }
 
 fn register(command: &str, labels: Value, taints: &[&str]) -> NodeInfo {
@@ -29,15 +29,9 @@ fn start_k3s(node: &mut NodeInfo, command: &str) {
 
 fn apply(node: &mut NodeInfo, patch: Option<Value>) {
     let Some(patch) = patch else { return };
-    for (key, value) in patch["metadata"]["labels"].as_object().into_iter().flatten() {
-        match value.as_str() {
-            Some(value) => node.labels.insert(key.clone(), value.to_owned()),
-            None => node.labels.remove(key),
-        };
-    }
-    if let Ok(taints) = serde_json::from_value(patch["spec"]["taints"].clone()) {
-        node.taints = taints;
-    }
+    let changed = predict(node, &patch);
+    node.labels = changed.labels;
+    node.taints = changed.taints;
     let record = patch["metadata"]["annotations"][APPLIED].as_str().unwrap();
     node.annotations.insert(APPLIED.to_owned(), record.to_owned());
 }
@@ -51,6 +45,10 @@ fn update_under(node: &mut NodeInfo, pools: &Pools, tenants: &Tenants) {
 
 fn update(node: &mut NodeInfo, pools: &Pools) {
     update_under(node, pools, &Tenants::default());
+}
+
+fn with_local_volume() -> Tenants {
+    Tenants::of(&NodeInfo::default(), Vec::new(), &["n/db".to_owned()], &mut Default::default())
 }
 
 fn list_taints(node: &NodeInfo) -> Vec<String> {
@@ -144,7 +142,7 @@ fn a_weakened_taint_is_completed_once_no_pod_objects_and_goes_with_its_setting()
         update(&mut node, &Pools::default());
         start_k3s(&mut node, &command.replace('D', DEDICATED));
 
-        let database = Tenants::of(Vec::new(), &["n/db".to_owned()], &[]);
+        let database = with_local_volume();
         update_under(&mut node, &pools, &database);
         assert_eq!(list_taints(&node), ["dedicated=servers:PreferNoSchedule"]);
         assert_eq!(list_weakened(&node), [DEDICATED]);
@@ -209,29 +207,13 @@ fn a_promotion_removes_no_label_and_a_deleted_setting_still_does() {
 #[test]
 fn a_weakened_taint_is_not_completed_while_the_node_is_drained_or_down() {
     let (mut node, pools) = (register("agent", json!({}), &[]), pool(AGENTS, "", DEDICATED));
-    update_under(&mut node, &pools, &Tenants::of(Vec::new(), &["n/db".to_owned()], &[]));
+    update_under(&mut node, &pools, &with_local_volume());
 
     let mut drained = Tenants::default();
     drained.may_have_absent_pods = true;
     update_under(&mut node, &pools, &drained);
 
     assert_eq!(list_taints(&node), ["dedicated=servers:PreferNoSchedule"]);
-}
-
-#[test]
-fn a_healer_in_doubt_adds_but_removes_nothing() {
-    let mut node = register("agent", json!({}), &[]);
-    update(&mut node, &pool(AGENTS, "a=1 b=1", "old:NoSchedule"));
-
-    let other = pool(AGENTS, "b=2 c=1", "new:NoSchedule");
-    let patch = NodeUpdate::new(&node, &other, None).without_removals().build_patch(&Tenants::default());
-    apply(&mut node, patch);
-    assert_eq!(json!(node.labels), json!({ "a": "1", "b": "1", "c": "1" }));
-    assert_eq!(list_taints(&node), ["old:NoSchedule", "new:NoSchedule"]);
-
-    update(&mut node, &other);
-    assert_eq!(json!(node.labels), json!({ "b": "2", "c": "1" }));
-    assert_eq!(list_taints(&node), ["new:NoSchedule"]);
 }
 
 #[test]

@@ -15,7 +15,10 @@ fn add_taint(pod_spec: Value, local_claims: &[&str]) -> String {
     let pods = vec![stored(json!({ "spec": pod_spec })), stored(daemon)];
     let local_claims: Vec<String> = local_claims.iter().map(|claim| (*claim).to_owned()).collect();
 
-    Tenants::of(pods, &local_claims, &[stored(worker)]).weaken(&parse(DEDICATED).unwrap()).to_string()
+    let mut destinations = Destinations::of(&[stored(worker)]);
+    Tenants::of(&NodeInfo::default(), pods, &local_claims, &mut destinations)
+        .weaken(&parse(DEDICATED).unwrap())
+        .to_string()
 }
 
 #[test]
@@ -53,11 +56,11 @@ fn a_pod_that_waits_for_a_drained_node_keeps_its_place_there_but_has_none_on_a_n
         ("gpu", "muster.internal/uninitialized", "NoExecute"),
     ] {
         let spec = json!({ "unschedulable": true, "taints": [{ "key": taint, "effect": "NoSchedule" }] });
-        let node: Node = stored(json!({ "metadata": { "labels": { "pool": "gpu" } }, "spec": spec }));
+        let node: NodeInfo = stored(json!({ "metadata": { "labels": { "pool": "gpu" } }, "spec": spec }));
         let pod = stored(json!({ "spec": { "nodeSelector": { "pool": pool } } }));
 
         let mut tenants = Tenants::default();
-        tenants.add_waiting(vec![pod], &node, &[]);
+        tenants.add_waiting(&node, &[pod], &mut Destinations::default());
 
         assert!(tenants.may_have_absent_pods);
         assert_eq!(tenants.weaken(&parse(DEDICATED).unwrap()).effect, effect, "{pool} {taint}");

@@ -1,4 +1,4 @@
-//! Keeps the labels and taints of all Nodes as the node pools in the settings describe them.
+//! Keeps the labels and taints of all Nodes as the cluster's node pools describe them.
 //!
 //! The healer (the server that holds the Lease for repairs) changes the Nodes, because a kubelet may not edit its
 //! taints. Each machine checks its own Node, so a setting that never arrives there is reported, whatever the
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use muster_core::config::Settings;
 use muster_core::config::compared::list_differing_parts;
+use muster_core::config::pools::PoolSource;
 use muster_core::decide::shared_settings;
 use muster_core::feature::{Declaration, Feature, Guard, Retry, Situation, Step, View, Work};
 use muster_core::footprint::{Field, Purpose, Write, patch};
@@ -95,13 +96,19 @@ impl Feature for NodePools {
     }
 }
 
-/// Whether labels and taints may be removed. The live servers must agree on the pools (the part "labels" of their
-/// settings' digests), because this server's configuration may otherwise be the wrong one.
-pub fn may_remove(seen: View<'_, NodePools>) -> bool {
+/// Whether this server's pools are the cluster's. If the cluster stores none, all servers must have the same in
+/// their files (the part "labels" of their settings' digests). Until then, only new Nodes get labels and taints.
+pub fn has_cluster_pools(seen: View<'_, NodePools>, settings: &Settings) -> bool {
+    if settings.pools.source == PoolSource::Cluster {
+        return true;
+    }
     let Some(own) = shared_settings::own_revision(seen.shared()) else { return true };
     let is_worker = false;
     let mut others = seen.other_servers().filter_map(shared_settings::revision_of);
-    others.all(|other| !list_differing_parts(&own.digests, &other.digests, is_worker).contains(&"labels"))
+
+    seen.other_servers().count() + 1 >= seen.record.voters.len()
+        && others
+            .all(|other| !list_differing_parts(&own.digests, &other.digests, is_worker).contains(&"labels"))
 }
 
 fn report_unknown_pool(seen: View<'_, NodePools>, settings: &Settings) -> Option<Why> {
@@ -116,7 +123,8 @@ fn report_unknown_pool(seen: View<'_, NodePools>, settings: &Settings) -> Option
     let known = if known.is_empty() { "none" } else { &known };
     let detail = format!("{name} names the pool {pool}, which does not exist. The cluster's pools: {known}");
     let next = format!(
-        "correct `pool` on this machine. Or create the pool on a server: muster config set pools.{pool}.labels '[]'"
+        "correct `pool` on this machine. Or create the pool on a server: muster config set pools.{pool}.labels '[]'. \
+         If an instance refresh adds the pool, wait for its end"
     );
     Some(Why::new(Rule::PoolUnknown, detail, next))
 }
@@ -126,8 +134,8 @@ fn report_difference(seen: View<'_, NodePools>) -> Option<Why> {
         return None;
     }
     let detail = format!("the Node {} {}", seen.node.name, seen.own.differences.join(", and "));
-    let next = "the servers set labels and taints from their own settings, so change them there with muster config \
-                set. Give machines that need other labels a pool: see docs/node-pools.md";
+    let next = "a server sets labels and taints from the cluster's pools, so run muster why and muster config diff on \
+                a server. Give machines that need other labels a pool: see docs/node-pools.md";
     Some(Why::new(Rule::NodeNotUpdated, detail, next))
 }
 
@@ -144,6 +152,7 @@ fn report_weakened(seen: View<'_, NodePools>) -> Option<Why> {
 #[cfg(test)]
 mod tests {
     use muster_core::config::revisions::{Progress, RevisionClaim};
+    use muster_core::decide::testing::record;
     use muster_core::feature::Condition;
 
     use super::*;
@@ -169,27 +178,49 @@ mod tests {
         assert_eq!(list_rules(&settings(&[]), 75), [Rule::NodeNotUpdated.name()]);
     }
 
+    fn claim(digest: &str, progress: Progress) -> RevisionClaim {
+        RevisionClaim { digests: digest.repeat(8), progress, ..Default::default() }
+    }
+
     #[test]
-    fn a_healer_changes_nothing_while_it_is_behind_and_removes_nothing_while_the_servers_differ() {
+    fn a_healer_changes_nothing_while_it_is_behind() {
         let ours = settings(&[]);
-        for (progress, their_digest, updates, removes) in [
-            (Progress::Applied, "aaa", true, true),
-            (Progress::Applied, "bbb", true, false),
-            (Progress::Receiving, "aaa", false, true),
-        ] {
-            let claim =
-                |digest: &str| RevisionClaim { digests: digest.repeat(8), progress, ..Default::default() };
+        for (progress, updates) in [(Progress::Applied, true), (Progress::Receiving, false)] {
             let (mut seen, _) = healer(&ours);
             facts_of::<NodePools>(&mut seen).outdated_nodes = vec!["node4".to_owned()];
-            for peer in view(&mut seen).peers.values_mut() {
-                peer.claim_mut().restart.revision = Some(Box::new(claim(their_digest)));
-            }
             let mut condition = Condition::default();
-            condition.revision.claim = Some(claim("aaa"));
+            condition.revision.claim = Some(claim("aaa", progress));
             let seen = View { condition: &condition, ..view_of::<NodePools>(&seen) };
 
-            let work = NodePools::plan(seen, &ours, serving_situation());
-            assert_eq!((!work.steps.is_empty(), may_remove(seen)), (updates, removes), "{their_digest}");
+            assert_eq!(!NodePools::plan(seen, &ours, serving_situation()).steps.is_empty(), updates);
+        }
+    }
+
+    #[test]
+    fn pools_from_files_are_the_clusters_only_if_every_server_has_them() {
+        // `None` is a server that is unreachable.
+        for (source, last_digest, expected) in [
+            (PoolSource::OwnFiles, Some("aaa"), true),
+            (PoolSource::OwnFiles, Some("bbb"), false),
+            (PoolSource::OwnFiles, None, false),
+            (PoolSource::Cluster, Some("bbb"), true),
+            (PoolSource::Cluster, None, true),
+        ] {
+            let mut ours = settings(&[]);
+            ours.pools.source = source;
+            let (mut seen, _) = healer(&ours);
+            record(&mut seen).voters =
+                [1, 2, 3].map(|n: u8| (format!("node{n}"), [10, 0, 0, n].into())).into();
+            for (peer, digest) in view(&mut seen).peers.values_mut().zip([Some("aaa"), last_digest]) {
+                peer.live = digest.is_some();
+                peer.claim_mut().restart.revision =
+                    digest.map(|digest| Box::new(claim(digest, Progress::Applied)));
+            }
+            let mut condition = Condition::default();
+            condition.revision.claim = Some(claim("aaa", Progress::Applied));
+            let seen = View { condition: &condition, ..view_of::<NodePools>(&seen) };
+
+            assert_eq!(has_cluster_pools(seen, &ours), expected, "{source:?} {last_digest:?}");
         }
     }
 

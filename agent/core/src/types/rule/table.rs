@@ -913,7 +913,7 @@ rules! {
             | "drain the node, or give the pods a toleration";
         NodeNotUpdated "node-not-updated" Either:
             "a Node lacks a label or taint of its [pool](node-pools.md), or a server cannot change it"
-            | "one server sets labels and taints from its own settings, and keeps trying"
+            | "one server sets labels and taints from the cluster's pools, and keeps trying"
             | "run `muster why` on the servers. If only this machine's file has the label or taint, set it with `muster config set`";
         PoolUnknown "pool-unknown" Either [Alert]:
             "this machine's `pool` is not one of the cluster's [node pools](node-pools.md)"

@@ -1,4 +1,4 @@
-//! Types `docs/node-pools.md` on one server, and judges by the Nodes.
+//! Types `docs/node-pools.md` on one server, and changes a pool in the files of three. It judges by the Nodes.
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
@@ -11,12 +11,20 @@ use crate::scenarios::context::Context;
 use crate::scenarios::install::packages::pid;
 use crate::setup::binaries::workspace;
 
-pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "node-pools",
-    "a pool's labels, taints and flags reach its Node, and only a flag restarts k3s; an operator's label and taint stay",
-    follow_guide,
-)
-.long()];
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "node-pools",
+        "a pool's labels, taints and flags reach its Node, and only a flag restarts k3s; an operator's label and taint stay",
+        follow_guide,
+    )
+    .long(),
+    Scenario::new(
+        "pools-half-refreshed",
+        "a worker keeps its label and gets no taint until the last server has the changed pool",
+        refresh_slowly,
+    )
+    .long(),
+];
 
 const GPU_TAINT: &str = "example.com/gpu:NoSchedule";
 const SERVERS_TAINT: &str = "node-role.kubernetes.io/control-plane:NoSchedule";
@@ -105,4 +113,32 @@ fn follow_guide(ctx: &mut Context) -> Result<()> {
     config(ctx, &server, "own_flag_seconds", "set k3s.agent-config.node-taint late=true:NoSchedule", true)?;
     taints.insert(0, "late:NoSchedule");
     expect_node(ctx, &server, &worker, Some("h100"), &taints)
+}
+
+/// The last server's Muster is stopped, so that a server with the new file manages the Nodes.
+fn refresh_slowly(ctx: &mut Context) -> Result<()> {
+    const FILE: &str = "/etc/muster/conf.d/60-pools.toml";
+    let before = "pools.gpu.labels = ['example.com/gpu=a100']\n";
+    let mut lab = ctx.cluster().servers(3).default_waits().unwatched().file(FILE, before).up()?;
+    let servers = lab.hosts.clone();
+    let worker = invite_host(ctx, &mut lab, "--worker --pool gpu")?;
+    expect_node(ctx, &servers[0], &worker, Some("a100"), &[])?;
+
+    let refresh = |server: &Host| {
+        server.write(FILE, format!("pools.gpu.taints = ['{GPU_TAINT}']\n"))?;
+        server.shell("systemctl restart muster")?;
+        wait_for(ctx, server, "muster health --ready", 60)
+    };
+    servers[..2].iter().try_for_each(refresh)?;
+    servers[2].shell("systemctl stop muster")?;
+    ctx.throughout(30, || {
+        let node = read_node(&servers[0], &worker)?;
+        let is_unchanged = node["metadata"]["labels"]["example.com/gpu"] == "a100"
+            && !node["spec"]["taints"].to_string().contains("example.com/gpu");
+        ensure!(is_unchanged, "the worker has changed before the last server: {node}");
+        Ok(())
+    })?;
+
+    refresh(&servers[2])?;
+    expect_node(ctx, &servers[0], &worker, None, &[GPU_TAINT])
 }
