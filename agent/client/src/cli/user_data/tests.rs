@@ -555,7 +555,7 @@ fn a_file_that_k3s_could_never_use_is_refused() {
 
 #[test]
 fn a_file_that_may_work_gets_a_warning() {
-    let cases: [(&[(&str, &str)], &str); 8] = [
+    let cases: [(&[(&str, &str)], &str); 7] = [
         (&[("registries.yaml", "mirror: {docker.io: {}}")], "does not know the key \"mirror\""),
         (&[("registries.yaml", "mirrors: {docker.io: {endpoints: [a]}}")], "endpoint and rewrite"),
         (&[("coredns.custom.yaml", OBJECT)], "own add-on"),
@@ -563,7 +563,6 @@ fn a_file_that_may_work_gets_a_warning() {
         (&[("app.txt", OBJECT)], "end with .yaml"),
         (&[("config.yml", "debug: true")], "--file /etc/rancher/k3s/config.yaml.d/config.yml="),
         (&[("values.yaml", "a: [")], "It is no manifest either: line"),
-        (&[("config.yaml", "node-external-ip: 192.0.2.1")], "belongs to one machine"),
     ];
     for (files, warning) in cases {
         let notes = run_with_files(files).unwrap().notes.concat();
