@@ -10,12 +10,14 @@ use muster_client::cli::context::Invocation;
 use muster_client::cli::terminal::Terminal;
 use muster_client::cli::user_data::cloud_config::wrap_invitation;
 use muster_client::cli::user_data::new_machine::{CONFIG_FILE, TOKEN_FILE, quoted};
+use muster_client::cli::user_data::one_machine::is_own_listen_address;
 use muster_client::cli::user_data::workers::{keep_for_workers, refuse_shared_password};
 use muster_client::cli::{DONE, FAILED, output};
 use muster_config::description::RECORD_FILE;
+use muster_config::files::content::check_shared_flag;
 use muster_config::{Env, ExplicitSetting, Flags};
 use muster_core::config::Settings;
-use muster_core::config::k3s_flags::{describes_one_machine, plain_key};
+use muster_core::config::pools::Pools;
 use muster_core::gossip::Role;
 use muster_core::k3s::facts::digest_of;
 use muster_core::status::Status;
@@ -85,10 +87,21 @@ fn check_can_invite(ctx: &Invocation, settings: &Settings, args: InviteArgs) -> 
     if args.worker {
         refuse_shared_password(&settings.k3s)?;
     }
-    if let Some(pool) = &ctx.flags.pool {
+    check_flags(&ctx.flags, &settings.pools)
+}
+
+fn check_flags(flags: &Flags, pools: &Pools) -> anyhow::Result<()> {
+    ensure!(
+        flags.node_name.is_none() && flags.node_ip.is_none(),
+        "--node-name and --node-ip describe one machine, and an invitation is for any number. Leave them out: a \
+         machine uses its host name, and chooses its address"
+    );
+    if let Some(pool) = &flags.pool {
+        let known = pools.list_names().join(", ");
         ensure!(
-            settings.pools.find_named(pool).is_some(),
-            "the cluster has no pool {pool}. To create it: muster config set pools.{pool}.labels '[]'"
+            pools.find_named(pool).is_some(),
+            "the cluster has no pool {pool}. Its pools are: {}. To create it: muster config set pools.{pool}.labels '[]'",
+            if known.is_empty() { "none" } else { &known }
         );
     }
     Ok(())
@@ -156,7 +169,10 @@ fn print_expected_role(here: &ServingServer<'_>, live_count: usize, args: Invite
 fn select_for_new_machine(mut settings: Vec<ExplicitSetting>, worker: bool) -> Vec<ExplicitSetting> {
     // `interface` is copied, so that a machine without that interface stops instead of using another network.
     settings.retain(|setting| !setting.is_per_machine() || setting.key == "interface");
-    for table in settings.iter_mut().filter(|setting| setting.key.ends_with("-config")) {
+    settings.retain(|setting| setting.key != "metrics-listen" || !is_own_listen_address(&setting.value));
+    for table in
+        settings.iter_mut().filter(|setting| setting.key.ends_with("-config") || setting.key == "pools")
+    {
         remove_machine_flags(&mut table.value);
         remove_machine_flags(&mut table.masked);
     }
@@ -166,12 +182,12 @@ fn select_for_new_machine(mut settings: Vec<ExplicitSetting>, worker: bool) -> V
 /// Removes the flags that describe only this machine, such as `provider-id`, from a table of k3s flags.
 pub(super) fn remove_machine_flags(table: &mut Json) {
     let Json::Object(flags) = table else { return };
-    let is_provider_id =
-        |argument: &Json| argument.as_str().is_some_and(|text| plain_key(text).starts_with("provider-id="));
-    flags.retain(|name, value| !describes_one_machine(name) && !is_provider_id(value));
-    for list in flags.values_mut().filter_map(Json::as_array_mut) {
-        list.retain(|argument| !is_provider_id(argument));
-    }
+    flags.retain(|name, value| {
+        if let Json::Array(arguments) = value {
+            arguments.retain(|argument| check_shared_flag(name, argument).is_ok());
+        }
+        check_shared_flag(name, value).is_ok()
+    });
 }
 
 /// The new machine's `muster.toml`, and the files that the settings refer to. Settings made with `muster config`
@@ -322,6 +338,29 @@ mod tests {
         let config = "[k3s.agent-config]\nnode-external-ip = \"192.0.2.7\"\nkubelet-arg = [\"provider-id=a://7\", \"v=2\"]\n";
         for worker in [false, true] {
             assert_eq!(json!(invited(config, worker).1.k3s.agent_config), json!({ "kubelet-arg": ["v=2"] }));
+        }
+    }
+
+    #[test]
+    fn the_metrics_address_is_passed_on_unless_it_is_this_servers() {
+        for (given, passed_on) in [("10.0.0.1:9100", "127.0.0.1:7847"), ("0.0.0.0:9100", "0.0.0.0:9100")] {
+            let config = format!("metrics-listen = '{given}'\nmetrics-access = 'network'\n");
+            assert_eq!(invited(&config, false).1.metrics_listen.unwrap().to_string(), passed_on);
+        }
+    }
+
+    #[test]
+    fn one_machines_name_or_address_and_an_unknown_pool_are_refused() {
+        let pools = Pools::from([("gpu", Default::default())]);
+        let given = |text: &str| Some(text.to_owned());
+        check_flags(&Flags { pool: given("gpu"), ..Flags::default() }, &pools).unwrap();
+
+        for (flags, cause) in [
+            (Flags { node_name: given("a"), ..Flags::default() }, "one machine"),
+            (Flags { node_ip: given("10.0.0.2"), ..Flags::default() }, "one machine"),
+            (Flags { pool: given("gpi"), ..Flags::default() }, "no pool gpi. Its pools are: gpu."),
+        ] {
+            assert!(check_flags(&flags, &pools).unwrap_err().to_string().contains(cause), "{flags:?}");
         }
     }
 

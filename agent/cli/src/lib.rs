@@ -81,7 +81,8 @@ pub fn command() -> clap::Command {
 fn with_settings(command: clap::Command, settings: &[clap::Arg]) -> clap::Command {
     let shows_all = command.get_name() == "up";
     let shown_flags: &[&str] = match command.get_name() {
-        "user-data" => &["token-file", "servers", "founders", "machines", "founding"],
+        "user-data" => &["token-file", "servers", "founders", "machines", "founding", "pool"],
+        "invite" => &["pool"],
         "kubeconfig" | "status" | "why" | "health" => &["token-file"],
         _ => &[],
     };

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-use muster_core::config::{Settings, revisions};
+use muster_core::config::{GivenName, Settings, revisions};
 use muster_core::identity::GroupToken;
 use muster_core::identity::token::{self, K3sUser, TokenError};
 use muster_core::types::{Known, Rule, Secret, Why};
@@ -203,6 +203,10 @@ pub fn load_with(
 
     let Warnings { notes, doubtful_values, insecure_files } = Warnings::collect(notes, merged, &tolerated);
     effective.write_flags_into(&mut settings.k3s);
+    settings.given_name = with_node_name.text(Key::NodeName).map(|name| GivenName {
+        name: name.to_ascii_lowercase(),
+        origin: with_node_name.origin(Key::NodeName).to_string(),
+    });
     let Effective { values, mut overridden, permanent_warning, .. } = effective;
     if let Some(stored) = sources.resolve_stored_pools(&revision) {
         settings.pools = check::pools::read_stored_pools(&stored);

@@ -153,6 +153,15 @@ mod tests {
     }
 
     #[test]
+    fn the_commands_for_new_machines_show_how_to_name_a_pool() {
+        for line in
+            ["muster invite -h", "muster invite --help", "muster user-data -h", "muster user-data --help"]
+        {
+            assert!(render_help(line).contains("--pool <NAME>"), "{line}");
+        }
+    }
+
+    #[test]
     fn the_help_of_founders_shows_a_form_that_the_flag_takes() {
         for help in ["muster up -h", "muster help settings"].map(render_help) {
             assert!(

@@ -192,6 +192,8 @@ impl<'a> Checker<'a> {
             token: secrets.token,
             previous_token: secrets.previous,
             node_name,
+            // The loader sets it, because it may come from k3s's file.
+            given_name: None,
             node_ips,
             interface,
             gossip_port: gossip_port?,

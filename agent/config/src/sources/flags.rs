@@ -28,7 +28,7 @@ pub struct Flags {
     pub machines: Option<u64>,
     #[arg(long, global = true, value_name = "ROLE", hide_short_help = true)]
     pub role: Option<String>,
-    #[arg(long, global = true, value_name = "NAME", hide_short_help = true)]
+    #[arg(long, global = true, value_name = "NAME")]
     pub pool: Option<String>,
     #[arg(long, global = true, value_name = "WHEN", hide_short_help = true)]
     pub founding: Option<String>,

@@ -352,6 +352,13 @@ impl Default for BackupSettings {
     }
 }
 
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GivenName {
+    pub name: String,
+    /// Where it is set, such as a file and its line.
+    pub origin: String,
+}
+
 /// The agent's complete, validated configuration.
 #[derive(Debug, Clone)]
 pub struct Settings {
@@ -383,6 +390,8 @@ pub struct Settings {
     pub previous_token: Option<Secret>,
     /// Node name, when not the host name.
     pub node_name: Option<String>,
+    /// The `node-name` in Muster's settings or else in k3s's `config.yaml`, for messages.
+    pub given_name: Option<GivenName>,
     /// Node addresses, in the order of the pod networks' IP families; empty when they are chosen automatically.
     pub node_ips: Vec<IpAddr>,
     /// Interface to take the node address from.

@@ -74,6 +74,7 @@ fn defaults() -> Settings {
         token: GroupToken::Cluster(Secret::new(String::new())),
         previous_token: None,
         node_name: None,
+        given_name: None,
         node_ips: Vec::new(),
         interface: None,
         gossip_port: GOSSIP_PORT,

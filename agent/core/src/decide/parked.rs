@@ -118,7 +118,7 @@ fn has_left(seen: &Observed, _: &Settings) -> Option<RuleResult> {
 
 /// Keeps a new machine out while another has its name, because k3s would refuse it forever. A machine that is
 /// joining and has nothing on its disk counts as new.
-fn name_is_taken(seen: &Observed, _: &Settings) -> Option<RuleResult> {
+fn name_is_taken(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     let joins_without_data = matches!(seen.record.data, Data::Joining { .. }) && seen.k3s.has_no_data();
     let is_new = seen.record.data == Data::None || joins_without_data;
     if !is_new {
@@ -137,14 +137,28 @@ fn name_is_taken(seen: &Observed, _: &Settings) -> Option<RuleResult> {
         return RuleResult::plan(waits(Phase::Seeking, why, WAITING_TICK));
     }
 
-    let detail = format!("{} at {} has the same name as this node", other.name, other.address);
-    let next = "give every machine a host name of its own, or set node-name; continues by itself";
+    let (source, next) = explain_name(seen, settings);
+    let detail = format!("{} at {} has the same name as this node, {source}", other.name, other.address);
     let mut plan = waits(Phase::Parked, Why::new(Rule::DuplicateName, detail, next), WAITING_TICK);
     // Forget a node name from an earlier membership, because it would overrule the operator's new host name.
     if seen.record.node_name.is_some() {
         plan.commit = Some(Box::new(Record { node_name: None, ..Record::clone(&seen.record) }));
     }
     RuleResult::plan(plan)
+}
+
+/// Where this machine's name comes from, and how to change it.
+fn explain_name(seen: &Observed, settings: &Settings) -> (String, &'static str) {
+    match settings.given_name.as_ref().filter(|given| given.name == seen.node.name) {
+        Some(given) => (
+            format!("which takes it from node-name ({})", given.origin),
+            "remove node-name there to use the host name, or give every machine its own. Then restart Muster",
+        ),
+        None => (
+            "which takes it from its host name".to_owned(),
+            "give every machine a host name of its own, or set node-name; continues by itself",
+        ),
+    }
 }
 
 /// Keeps a new machine out while another has its address, because a check of the CA there could reach either.
@@ -180,6 +194,7 @@ mod tests {
     use super::super::decide;
     use super::super::tests::{alone, certified, claim, hears, record, rule, settings, view};
     use super::*;
+    use crate::config::GivenName;
     use crate::gossip::{Claim, OwnClaimEcho};
 
     #[test]
@@ -212,6 +227,22 @@ mod tests {
 
         seen.now += POLLING_LIVENESS;
         assert_eq!(rule(&decide(&seen, &ours)), "duplicate-name");
+    }
+
+    #[test]
+    fn a_duplicate_name_is_reported_with_its_source() {
+        const FILE: &str = "/etc/rancher/k3s/config.yaml:2";
+        for (name, source) in
+            [(Some("node1"), FILE), (Some("removed-since"), "its host name"), (None, "its host name")]
+        {
+            let given_name = name.map(|name| GivenName { name: name.to_owned(), origin: FILE.to_owned() });
+            let ours = Settings { given_name, ..settings(&[]) };
+            let mut seen = alone(&ours);
+            hears(&mut seen, Claim { name: "node1".into(), ..claim(2, &ours) }, &ours);
+
+            let why = &decide(&seen, &ours).why[0];
+            assert!(why.rule == Rule::DuplicateName && why.detail.contains(source), "{why:?}");
+        }
     }
 
     /// Behind a NAT every virtual machine may have the same address.

@@ -50,9 +50,23 @@ pub(super) fn refuse_lone_founders(settings: &Settings) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn describe_deadline(settings: &Settings) -> String {
+    settings.founding_days.map(|days| format!(" by {}", days.until)).unwrap_or_default()
+}
+
+/// As [`describe_boot`], if each machine has user-data of its own.
+pub(super) fn describe_founders(settings: &Settings) -> String {
+    let deadline = describe_deadline(settings);
+    if !settings.listed_founders.is_empty() {
+        return format!("To create the cluster, start its founders{deadline}.");
+    }
+    let votes_needed = settings.founders;
+    format!("To create the cluster, start {votes_needed} to {} machines{deadline}.", 2 * votes_needed - 1)
+}
+
 /// The note on how many machines to boot, and by when.
 pub(super) fn describe_boot(settings: &Settings) -> String {
-    let deadline = settings.founding_days.map(|days| format!(" by {}", days.until)).unwrap_or_default();
+    let deadline = describe_deadline(settings);
     if !settings.listed_founders.is_empty() {
         return format!("Boot the founders with this file{deadline}, and any number of other machines.");
     }

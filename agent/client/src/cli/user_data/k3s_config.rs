@@ -35,7 +35,7 @@ impl GivenFiles<'_> {
 }
 
 /// Parses k3s's `config.yaml` or a drop-in. `None` for any other file, and for one that does not parse.
-fn parse_k3s_file(file: &MachineFile) -> Option<OperatorsFile> {
+pub(super) fn parse_k3s_file(file: &MachineFile) -> Option<OperatorsFile> {
     let is_yaml = file.path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml");
     let is_drop_in = is_yaml && file.path.parent() == Some(Path::new(DROP_INS));
     if !is_drop_in && file.path != Path::new(CONFIG) {

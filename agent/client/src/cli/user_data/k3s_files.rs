@@ -344,6 +344,8 @@ impl Collector<'_> {
             let source = self.sources[path].display();
             match checked {
                 Err(Flaw::Unusable(cause)) => bail!("{source}: {cause}"),
+                // Flags of one machine are judged for the whole user-data, which may be for that machine.
+                Err(Flaw::Harmful(_)) if is_k3s_config(path) => {}
                 Err(flaw) => warnings.push(format!("Warning: {source}: {flaw}.")),
                 Ok(()) => {}
             }

@@ -11,6 +11,8 @@ mod founding;
 mod k3s_config;
 mod k3s_files;
 pub mod new_machine;
+pub mod one_machine;
+mod pool;
 mod program;
 mod release;
 mod running;
@@ -73,6 +75,9 @@ pub struct UserDataArgs {
     /// Generate user-data for workers. They get only the worker token, and never become servers.
     #[arg(long)]
     worker: bool,
+    /// Allow one machine's name or address in the settings and files, because only that machine gets this user-data.
+    #[arg(long)]
+    one_machine: bool,
     /// Make a machine leave the cluster when it is powered off. A server first waits for its replacement.
     /// Always on with --cloud aws, gcp or azure.
     #[arg(long)]
@@ -175,7 +180,15 @@ fn make_user_data(
         "there is no file {token_path}. These machines only join a cluster, so they need its token"
     );
 
+    let own_value = one_machine::check(args, settings, &files)?;
+    let cluster = match running {
+        Some(running) => pool::Cluster::Running(running),
+        None if is_token_new => pool::Cluster::New,
+        None => pool::Cluster::Unknown,
+    };
+
     let mut notes: Vec<String> = loaded.notes.iter().map(|note| format!("Warning: {note}")).collect();
+    notes.extend(pool::check(args, &files, cluster)?);
     notes.extend(floating_address::check(settings)?);
     notes.extend(warnings);
     notes.extend(storage::leave_out_local_path(args, &settings.k3s, &mut files));
@@ -186,6 +199,9 @@ fn make_user_data(
     let (program, arm64_program) = choose_programs(args, release_url, &mut notes)?;
     notes.extend(describe_setup(args, settings, token_path)?);
     notes.extend(founding::warn_of_blocked_restore(settings));
+    notes.extend(
+        own_value.as_ref().map(|own| format!("Boot only one machine with this file, because {own}.")),
+    );
     let expiry = founding::describe_expiry(settings).filter(|_| may_create_cluster);
     if let Some(running) = running {
         notes.extend(running.preview(&loaded)?);
@@ -195,7 +211,9 @@ fn make_user_data(
         notes.push(expiry);
     } else if may_create_cluster {
         founding::refuse_lone_founders(settings)?;
-        notes.push(founding::describe_boot(settings));
+        let describe =
+            if own_value.is_some() { founding::describe_founders } else { founding::describe_boot };
+        notes.push(describe(settings));
         notes.push(describe_next_command(args, settings, token_path));
     }
 

@@ -8,7 +8,6 @@ use muster_config::description::{DescribedFile, Description, RECORD_FILE};
 use muster_config::{
     Env, ExplicitSetting, Flags, K3sFiles, Loaded, NoK3sFiles, explicit_settings_with, load_with,
 };
-use muster_core::config::k3s_flags::describes_one_machine;
 use muster_core::gossip::WantedRole;
 use muster_core::identity::GroupToken;
 use muster_sys::edge::fs;
@@ -23,9 +22,9 @@ use super::new_machine::{CONFIG_FILE, TOKEN_FILE};
 use super::users_file::read_users_file;
 use super::workers::{keep_for_workers, refuse_shared_password};
 
-const PER_MACHINE_KEYS: [&str; 2] = ["node-name", "node-ip"];
 /// The drop-in for this command's options in the temporary root, where they override the user's file.
 const OPTIONS_FILE: &str = "/etc/muster/conf.d/options.toml";
+const OVERRIDE_FILE: &str = "/etc/muster/override.toml";
 
 pub(super) struct MachineSettings {
     pub(super) loaded: Loaded,
@@ -82,6 +81,14 @@ pub(super) fn build_settings(
     Ok(MachineSettings { loaded, files, warnings })
 }
 
+/// Parses a file from which the machines read Muster's settings. `None` for any other, and for one that does not parse.
+pub(super) fn parse_settings_file(file: &MachineFile) -> Option<Json> {
+    let is_toml = file.path.extension().is_some_and(|extension| extension == "toml");
+    let is_drop_in = is_toml && file.path.parent() == Path::new(OPTIONS_FILE).parent();
+    let is_read = is_drop_in || [CONFIG_FILE, OVERRIDE_FILE].map(Path::new).contains(&file.path.as_path());
+    if is_read { toml::from_str(&file.content).ok() } else { None }
+}
+
 /// An empty directory that stands for a machine's `/`, so that the agent's own loader can check the settings.
 struct TemporaryRoot<'a> {
     directory: tempfile::TempDir,
@@ -110,11 +117,7 @@ impl<'a> TemporaryRoot<'a> {
         // The options depend on the user's settings, so the settings are read before and after the options are added.
         let users_settings = read_settings();
         write_beneath(self.path(), Path::new(OPTIONS_FILE), &render_options(self.args, &users_settings)?)?;
-        let settings = read_settings();
-        if let Some(setting) = settings.iter().find(|setting| PER_MACHINE_KEYS.contains(&setting.key)) {
-            bail!("{} describes one machine, and all machines get this file. Leave it out", setting.key);
-        }
-        Ok(settings)
+        Ok(read_settings())
     }
 
     /// Writes the token and the files that the settings name, because the loader checks them.
@@ -207,13 +210,6 @@ fn check_against_options(args: &UserDataArgs, loaded: &Loaded) -> anyhow::Result
         !args.worker || settings.role == WantedRole::Agent,
         "a worker never becomes a server: leave out --role"
     );
-
-    let mut flags = settings.k3s.server_config.keys().chain(settings.k3s.agent_config.keys());
-    if let Some(flag) = flags.find(|flag| describes_one_machine(flag))
-        && settings.servers > 1
-    {
-        bail!("{flag} describes one machine, and all machines get this file. Leave it out");
-    }
 
     if let Some(cloud) = args.cloud
         && cloud != Cloud::Openstack

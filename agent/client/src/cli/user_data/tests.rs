@@ -14,24 +14,24 @@ use super::cloud_config::{CloudConfig, wrap_invitation};
 use super::*;
 use crate::cli::args::{Cli, Command};
 
-struct Workstation(tempfile::TempDir);
+pub(super) struct Workstation(pub(super) tempfile::TempDir);
 
 impl Workstation {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let workstation = Self(tempfile::tempdir().unwrap());
         workstation.write("settings.toml", "");
         workstation
     }
 
-    fn write(&self, name: &str, content: &str) {
+    pub(super) fn write(&self, name: &str, content: &str) {
         fs::write_volatile(&self.0.path().join(name), content.as_bytes(), 0o600).unwrap();
     }
 
-    fn token(&self) -> Option<String> {
+    pub(super) fn token(&self) -> Option<String> {
         Some(fs::read_text(&self.0.path().join("token")).unwrap()?.trim().to_owned())
     }
 
-    fn run(&self, options: &str) -> anyhow::Result<UserData> {
+    pub(super) fn run(&self, options: &str) -> anyhow::Result<UserData> {
         self.run_with(None, None, options)
     }
 
@@ -53,7 +53,7 @@ impl Workstation {
         make_user_data(&args, &cli.settings, release_url, running)
     }
 
-    fn refusal(&self, options: &str) -> String {
+    pub(super) fn refusal(&self, options: &str) -> String {
         format!("{:#}", self.run(options).err().unwrap_or_else(|| panic!("{options} was accepted")))
     }
 }

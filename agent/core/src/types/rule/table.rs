@@ -282,7 +282,7 @@ rules! {
         DuplicateName "duplicate-name" Either:
             "another live machine has this machine's name"
             | "changes nothing, unless this machine holds data"
-            | "give this machine a host name of its own, or set `node-name`";
+            | "change the host name or the `node-name`, whichever the message reports";
         IdentityCloned "identity-cloned" Either:
             "this machine's disk is a copy of another machine's disk, or a snapshot from before it joined"
             | "changes nothing on the copy, or on both machines; k3s of the original keeps running"

@@ -18,6 +18,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     )
     .long(),
     Scenario::new("first-day-six", "six machines boot at once, and say that they are too many", boot_too_many).long(),
+    Scenario::new(
+        "first-day-one-name",
+        "user-data with one machine's name or an unknown pool is refused; a copied name is reported with its file",
+        copy_one_name,
+    ),
 ];
 
 /// The unit's sandbox has a `/proc` of its own, so a mount in the host would not reach it.
@@ -110,6 +115,32 @@ fn boot_too_many(ctx: &mut Context) -> Result<()> {
         Ok(machines.iter().find(|host| read_console(host).contains(": too-many-founders: ")))
     })?;
     check_named(ctx, &user, parked, "too-many-founders", "token")
+}
+
+fn copy_one_name(ctx: &mut Context) -> Result<()> {
+    const K3S_CONFIG: &str = "/etc/rancher/k3s/config.yaml";
+    let mut lab = ctx.cluster().unwatched().file(K3S_CONFIG, "node-name: node1\n").up()?;
+    let server = lab.hosts[0].clone();
+    server.write("/root/cluster.toml", "[pools.web]\n")?;
+
+    let command = "muster user-data --token-file /root/token --settings /root/cluster.toml";
+    for (options, cause) in
+        [(format!("--file {K3S_CONFIG}"), "node-name"), ("--pool wbe".to_owned(), "no pool wbe")]
+    {
+        let said = server.refuses(&format!("{command} {options}"))?;
+        ensure!(said.contains(cause) && !said.contains("#cloud-config"), "{said}");
+    }
+    let alone = format!("--servers 1 --founders {} --pool web", server.address());
+    server.shell(&format!("{command} --file {K3S_CONFIG} {alone} | grep -q {K3S_CONFIG}"))?;
+
+    let twin = ctx.add_host(&mut lab, 2, "node2")?;
+    twin.write(K3S_CONFIG, "node-name: node1\n")?;
+    twin.start()?;
+    let why = ctx.says(&twin, "duplicate-name", 60)?;
+    ensure!(why.detail.contains(&format!("{K3S_CONFIG}:1")), "{why:?}");
+
+    twin.shell(&format!("sed -i /node-name/d {K3S_CONFIG} && systemctl restart muster"))?;
+    ctx.formed(&lab, &lab.hosts, 1, 90).map(drop)
 }
 
 fn check_named(
