@@ -2,6 +2,7 @@
 //! connection ([`Pool`]), and the connections themselves ([`Proxy`]).
 
 pub mod config;
+mod connection;
 mod pool;
 mod proxy;
 mod quiet;
@@ -10,4 +11,5 @@ pub mod web_ports;
 
 pub use pool::{CheckResult, Pool};
 pub use proxy::Proxy;
+pub use quiet::disconnect_when_quiet;
 pub use ready::{BY_MUSTER, LOOKS_ONLY, Ready};

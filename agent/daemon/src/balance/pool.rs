@@ -15,6 +15,8 @@ const MAX_FAILED_CHECKS: u32 = 2;
 pub enum CheckResult {
     /// The server's API accepts requests.
     Ready,
+    /// The same, but its Muster does not confirm that. The server may be shutting down, or its Muster be late.
+    Unconfirmed,
     /// The server reports that it accepts no more requests.
     Draining,
     /// The server did not answer, or answered with an error.
@@ -26,6 +28,8 @@ struct Backend {
     /// Whether it belongs to the cluster now.
     is_member: bool,
     is_healthy: bool,
+    /// Whether it has announced a stop, and has neither stopped nor taken that back.
+    is_draining: bool,
     failed_checks: u32,
     open_connections: usize,
 }
@@ -54,14 +58,20 @@ impl Servers {
     fn record_check(&mut self, at: SocketAddr, result: CheckResult) {
         let Some(server) = self.0.get_mut(&at) else { return };
         match result {
-            CheckResult::Ready => {
-                server.is_healthy = true;
+            CheckResult::Ready | CheckResult::Unconfirmed => {
+                server.is_draining &= result == CheckResult::Unconfirmed;
+                server.is_healthy = !server.is_draining;
                 server.failed_checks = 0;
             }
-            CheckResult::Draining => server.is_healthy = false,
+            CheckResult::Draining => {
+                server.is_draining = true;
+                server.is_healthy = false;
+                server.failed_checks = 0;
+            }
             CheckResult::Failed => {
                 server.failed_checks = server.failed_checks.saturating_add(1);
                 if server.failed_checks >= MAX_FAILED_CHECKS {
+                    server.is_draining = false;
                     server.is_healthy = false;
                 }
             }
@@ -197,6 +207,22 @@ mod tests {
         assert!(!servers.should_move_clients(at(1)));
         servers.record_check(at(1), CheckResult::Failed);
         assert!(!servers.should_move_clients(at(1)), "it begins anew after a good answer");
+    }
+
+    #[test]
+    fn a_server_that_has_announced_its_stop_gets_no_clients_because_its_muster_falls_silent() {
+        use CheckResult::{Draining, Failed, Ready, Unconfirmed};
+        for (results, is_usable) in [
+            (&[Unconfirmed][..], true),
+            (&[Draining, Unconfirmed], false),
+            (&[Draining, Failed, Unconfirmed], false),
+            (&[Draining, Failed, Failed, Unconfirmed], true),
+            (&[Draining, Ready, Unconfirmed], true),
+        ] {
+            let mut servers = three();
+            results.iter().for_each(|result| servers.record_check(at(1), *result));
+            assert_eq!(servers.is_usable(at(1)), is_usable, "{results:?}");
+        }
     }
 
     #[test]

@@ -1,30 +1,30 @@
 //! A TCP proxy in front of several API servers. It does not decrypt anything. When a server becomes unhealthy, the
-//! proxy closes its connections at a quiet moment, so that the clients reconnect to another server.
+//! proxy closes its connections between two requests, so that the clients reconnect to another server.
 
-use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::os::fd::AsRawFd;
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use muster_core::types::Instant;
-use muster_sys::edge::clock;
-use muster_sys::edge::net::sockets;
+use muster_sys::edge::net::{sockets, tcp};
 use muster_sys::edge::task::{Task, spawn};
 use nix::sys::resource::{Resource, getrlimit};
-use nix::sys::socket::{Shutdown, setsockopt, shutdown, sockopt};
+use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::pool::{CheckResult, ConnectionSlot, Pool};
-use super::quiet;
+use super::{connection, quiet};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a connection to an unhealthy server may stay busy before it is closed anyway.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an ending proxy still accepts the clients whose TCP handshake has begun.
+const HANDSHAKE_TIME: Duration = Duration::from_millis(100);
 /// Seconds without a sign of life after which the other side counts as dead.
 const KEEPALIVE_SECONDS: u32 = 30;
 const LISTEN_BACKLOG: u32 = 1_024;
@@ -32,44 +32,24 @@ const MIN_CONNECTIONS: usize = 64;
 const MAX_CONNECTIONS: usize = 20_000;
 /// File descriptors that are reserved for the rest of this program.
 const RESERVED_FILES: u64 = 512;
-const BUFFER_BYTES: usize = 64 * 1024;
-
-thread_local! {
-    /// One buffer for all connections of a thread, so that idle connections need none.
-    static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFER_BYTES]);
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Side {
-    Client,
-    Server,
-}
-
-#[derive(Debug, Default)]
-struct Activity {
-    /// When the last bytes were sent, in milliseconds since the boot.
-    last_sent_at: AtomicU64,
-    awaits_response: AtomicBool,
-}
-
-impl Activity {
-    fn note(&self, side: Side) {
-        self.last_sent_at.store(clock::since_boot().as_millis() as u64, Ordering::Relaxed);
-        self.awaits_response.store(side == Side::Client, Ordering::Relaxed);
-    }
-
-    fn is_quiet(&self) -> bool {
-        let last = Instant::from_millis(self.last_sent_at.load(Ordering::Relaxed));
-        !self.awaits_response.load(Ordering::Relaxed) && quiet::is_safe_to_close(clock::now() - last)
-    }
-}
 
 /// The proxy. It runs until it is ended or dropped.
 #[derive(Debug)]
 pub struct Proxy {
     at: SocketAddr,
+    listener: Arc<TcpListener>,
+    /// The clients that k3s accepted at this address before the proxy listened there.
+    direct_clients: BTreeSet<SocketAddr>,
     task: Task,
-    end: oneshot::Sender<()>,
+    /// When the proxy must have ended.
+    deadline: watch::Sender<Option<Instant>>,
+}
+
+/// The port of a drained proxy. Until this is dropped, it ignores new clients and keeps them from reaching k3s.
+#[derive(Debug)]
+#[must_use]
+pub struct DrainedPort {
+    _listener: Arc<TcpListener>,
 }
 
 impl Proxy {
@@ -84,25 +64,40 @@ impl Proxy {
         socket.set_reuseport(true)?;
         setsockopt(&socket, sockopt::IpFreebind, &true)?;
         socket.bind(listen)?;
-        let listener = socket.listen(LISTEN_BACKLOG)?;
+        let listener = Arc::new(socket.listen(LISTEN_BACKLOG)?);
         let at = listener.local_addr()?;
-        let (end, ended) = oneshot::channel();
-        let task = Task(spawn(accept(listener, pool, ended)));
-        Ok(Self { at, task, end })
+        let connections = sockets::list_activity(at).unwrap_or_default();
+        let direct_clients = connections.iter().map(|connection| connection.client).collect();
+        let (deadline, ending) = watch::channel(None);
+        let task = Task(spawn(accept(Arc::clone(&listener), pool, ending)));
+        Ok(Self { at, listener, direct_clients, task, deadline })
     }
 
     pub fn address(&self) -> SocketAddr {
         self.at
     }
 
-    /// Closes every connection, once all are idle or after `drain_timeout`. Their clients then reconnect at once.
-    /// If the address just moved away, they might wait for half a minute.
-    pub async fn end(mut self, drain_timeout: Duration) {
-        // Ask Linux, because it also knows the clients that k3s accepted at this address while no proxy listened.
-        let is_quiet = || sockets::list_activity(self.at).is_ok_and(|all| quiet::are_quiet(&all));
-        quiet::wait_until(is_quiet, drain_timeout).await;
-        drop(self.end);
-        let _ = (&mut self.task.0).await;
+    /// Disconnects all clients of an address that is about to move, within `timeout`. A client that connects
+    /// meanwhile would be cut off by the move, so it gets no answer, and its next attempt reaches the new holder.
+    pub async fn drain(mut self, timeout: Duration) -> DrainedPort {
+        let port = DrainedPort { _listener: Arc::clone(&self.listener) };
+        let direct_clients = std::mem::take(&mut self.direct_clients);
+        let direct =
+            quiet::disconnect_when_quiet(self.at, |client| direct_clients.contains(&client), timeout);
+        tokio::join!(biased; self.end(timeout), direct);
+        port
+    }
+
+    /// Closes the port and the proxy's connections, within `timeout`. On a server, clients then reach k3s directly.
+    pub async fn end(self, timeout: Duration) {
+        let Self { listener, mut task, deadline, .. } = self;
+        // Without this, closing the port would reset the clients that wait to be accepted.
+        if let Err(error) = tcp::ignore_new_clients(&listener) {
+            tracing::warn!(%error, "clients that connect to the API just now may fail");
+        }
+        drop(listener);
+        deadline.send_replace(Some(Instant::now() + timeout));
+        let _ = (&mut task.0).await;
     }
 }
 
@@ -113,23 +108,35 @@ fn max_connections() -> usize {
     usize::try_from(connections).unwrap_or(MAX_CONNECTIONS).clamp(MIN_CONNECTIONS, MAX_CONNECTIONS)
 }
 
-async fn accept(listener: TcpListener, pool: Arc<Pool>, mut ended: oneshot::Receiver<()>) {
+/// Completes with the deadline once the proxy is told to end.
+async fn await_end(mut ending: watch::Receiver<Option<Instant>>) -> Instant {
+    let deadline = ending.wait_for(Option::is_some).await.ok().and_then(|deadline| *deadline);
+    deadline.unwrap_or_else(Instant::now)
+}
+
+async fn accept(listener: Arc<TcpListener>, pool: Arc<Pool>, ending: watch::Receiver<Option<Instant>>) {
     let mut open = JoinSet::new();
     let permits = Arc::new(Semaphore::new(max_connections()));
-    loop {
+    let mut accepting_ends = pin!(async {
+        let deadline = await_end(ending.clone()).await;
+        sleep_until(deadline.min(Instant::now() + HANDSHAKE_TIME)).await;
+        deadline
+    });
+    let deadline = loop {
         let next = async {
             let permit = Arc::clone(&permits).acquire_owned().await;
             (listener.accept().await, permit)
         };
         tokio::select! {
             biased;
-            _ = &mut ended => break,
+            deadline = &mut accepting_ends => break deadline,
             Some(_) = open.join_next() => {}
             (accepted, permit) = next => match accepted {
                 Ok((client, _)) => {
                     let pool = Arc::clone(&pool);
+                    let ending = ending.clone();
                     open.spawn(async move {
-                        forward_connection(&client, &pool).await;
+                        forward_connection(client, &pool, ending).await;
                         drop(permit);
                     });
                 }
@@ -141,30 +148,32 @@ async fn accept(listener: TcpListener, pool: Arc<Pool>, mut ended: oneshot::Rece
                 }
             },
         }
-    }
-    // New clients must not reach a listener that is about to close.
+    };
     drop(listener);
+    let _ = timeout_at(deadline, async { while open.join_next().await.is_some() {} }).await;
     open.shutdown().await;
 }
 
-/// Forwards one connection until it ends, or until its client should reconnect to another server.
-async fn forward_connection(client: &TcpStream, pool: &Arc<Pool>) {
-    let Some((server, slot)) = dial(pool).await else { return };
-    for stream in [client, &server] {
+/// Forwards one connection until it ends, or until its client should reconnect.
+async fn forward_connection(
+    mut client: TcpStream,
+    pool: &Arc<Pool>,
+    ending: watch::Receiver<Option<Instant>>,
+) {
+    let Some((mut server, slot)) = dial(pool).await else { return };
+    for stream in [&client, &server] {
         if let Err(error) = set_socket_options(stream) {
             tracing::debug!(%error, "cannot set socket options, so this connection is forwarded without keepalive");
         }
     }
-    let activity = Activity::default();
-    // Count a new connection as awaiting a response, because its client is about to send a request.
-    activity.note(Side::Client);
-    let note_request = || activity.note(Side::Client);
-    let note_response = || activity.note(Side::Server);
-    tokio::select! {
-        // If one side fails, the other one is closed, too.
-        _ = async { tokio::try_join!(pump(client, &server, &note_request), pump(&server, client, &note_response)) } => {}
-        () = await_moment_to_move(&slot, &activity) => {}
-    }
+    let closing = async {
+        tokio::select! {
+            deadline = await_end(ending) => deadline,
+            () = slot.await_move() => Instant::now() + MOVE_TIMEOUT,
+        }
+    };
+    // If one side fails, the other one is closed, too.
+    let _ = connection::forward(client.split(), server.split(), closing).await;
 }
 
 /// A connection to the best server that takes one.
@@ -187,59 +196,6 @@ fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     setsockopt(stream, sockopt::TcpKeepInterval, &(KEEPALIVE_SECONDS / 6))?;
     setsockopt(stream, sockopt::TcpKeepCount, &3)?;
     setsockopt(stream, sockopt::TcpUserTimeout, &(KEEPALIVE_SECONDS * 1_000))?;
-    Ok(())
-}
-
-/// Completes when the connection should move to another server and no response is pending on it.
-async fn await_moment_to_move(slot: &ConnectionSlot, activity: &Activity) {
-    slot.await_move().await;
-    quiet::wait_until(|| activity.is_quiet(), MOVE_TIMEOUT).await;
-}
-
-/// Copies the bytes of one side to the other, and calls `note` whenever some arrive.
-async fn pump(from: &TcpStream, to: &TcpStream, note: &impl Fn()) -> io::Result<()> {
-    loop {
-        from.readable().await?;
-        match BUFFER.with_borrow_mut(|buffer| copy_available(from, to, buffer)) {
-            Ok(Some(rest)) => {
-                note();
-                write(to, &rest).await?;
-            }
-            Ok(None) => {
-                shutdown(to.as_raw_fd(), Shutdown::Write)?;
-                return Ok(());
-            }
-            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            Err(error) => return Err(error),
-        }
-        // Yield, so that a busy connection does not starve the others.
-        tokio::task::coop::consume_budget().await;
-    }
-}
-
-/// Copies the available bytes. Returns those that `to` did not accept at once, or `None` at the end of the stream.
-fn copy_available(from: &TcpStream, to: &TcpStream, buffer: &mut [u8]) -> io::Result<Option<Vec<u8>>> {
-    let read = from.try_read(buffer)?;
-    if read == 0 {
-        return Ok(None);
-    }
-    let written = match to.try_write(&buffer[..read]) {
-        Ok(written) => written,
-        Err(error) if error.kind() == ErrorKind::WouldBlock => 0,
-        Err(error) => return Err(error),
-    };
-    Ok(Some(buffer[written..read].to_vec()))
-}
-
-async fn write(to: &TcpStream, mut rest: &[u8]) -> io::Result<()> {
-    while !rest.is_empty() {
-        to.writable().await?;
-        match to.try_write(rest) {
-            Ok(written) => rest = &rest[written..],
-            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            Err(error) => return Err(error),
-        }
-    }
     Ok(())
 }
 
@@ -378,10 +334,34 @@ mod tests {
         client.write_all(b"?").await.unwrap();
         serves.read_u8().await.unwrap();
 
-        let mut end = std::pin::pin!(proxy.end(Duration::from_secs(3_600)));
+        let mut end = pin!(proxy.drain(Duration::from_secs(3_600)));
         assert!(tokio::time::timeout(5 * quiet::SERVER_IDLE_TIME, &mut end).await.is_err());
         serves.write_all(b"!").await.unwrap();
         assert!(tokio::time::timeout(Duration::from_secs(60), end).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_client_that_connects_during_a_move_reaches_only_the_successor() {
+        let listen = |at: SocketAddr| {
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.set_reuseport(true).unwrap();
+            socket.bind(at).unwrap();
+            socket.listen(8).unwrap()
+        };
+        // Some kernels let only a privileged process filter a TCP socket.
+        if let Err(error) = tcp::ignore_new_clients(&listen(([127, 0, 0, 1], 0).into())) {
+            return assert_eq!(error.kind(), ErrorKind::PermissionDenied);
+        }
+        let k3s = listen(([0, 0, 0, 0], 0).into());
+        let at = SocketAddr::from(([127, 0, 0, 1], k3s.local_addr().unwrap().port()));
+        let port = Proxy::begin(at, pool(&[])).unwrap().drain(Duration::ZERO).await;
+
+        let mut connecting = pin!(TcpStream::connect(at));
+        assert!(tokio::time::timeout(HANDSHAKE_TIME, &mut connecting).await.is_err());
+        drop((k3s, port));
+        let successor = listen(at);
+        let (stream, accepted) = tokio::join!(connecting, successor.accept());
+        assert_eq!(stream.unwrap().local_addr().unwrap(), accepted.unwrap().1);
     }
 
     #[tokio::test]

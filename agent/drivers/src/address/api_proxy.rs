@@ -14,7 +14,7 @@ use muster_core::types::{Known, lock};
 use muster_kube::KubeReader;
 use muster_sys::edge::http::HttpRequest;
 use muster_sys::edge::task::{Task, spawn};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::server_list::ServerListClient;
@@ -37,11 +37,13 @@ pub(crate) struct HealthChecker {
     pub(crate) gossiped_servers: watch::Receiver<BTreeSet<IpAddr>>,
 }
 
-/// Proxies connections until it is ended or dropped.
+/// The proxy, or why it could not listen. `None` once it has been taken away.
+type Listening = Mutex<Option<Result<Proxy, String>>>;
+
+/// Proxies connections and checks the servers, until it is dropped.
 pub(crate) struct ApiProxy {
-    task: Task,
-    end: oneshot::Sender<Duration>,
-    failure: Arc<Mutex<Option<String>>>,
+    _checks: Task,
+    listening: Arc<Listening>,
 }
 
 impl ApiProxy {
@@ -55,63 +57,38 @@ impl ApiProxy {
             pool.record_check(SocketAddr::new(checker.reader.own_address, API_PORT), CheckResult::Ready);
         }
         let endpoint = SocketAddr::new(address, API_PORT);
-        let failure = Arc::default();
-        let proxy = listen(endpoint, &pool, &failure);
-        if proxy.is_none() {
+        let proxy = listen(endpoint, &pool);
+        if proxy.is_err() {
             tracing::warn!(%address, "port 6443 is taken: connections to this address are not spread over the servers");
         }
-        let (end, ended) = oneshot::channel();
-        let task = spawn(checker.run(endpoint, pool, proxy, Arc::clone(&failure), ended));
-        Self { task: Task(task), end, failure }
+        let listening = Arc::new(Mutex::new(Some(proxy)));
+        Self { _checks: Task(spawn(checker.run(endpoint, pool, Arc::clone(&listening)))), listening }
     }
 
     /// Why the proxy could not listen, if it failed.
     pub(crate) fn failure(&self) -> Option<String> {
-        lock(&self.failure).clone()
+        lock(&self.listening).as_ref()?.as_ref().err().cloned()
     }
 
-    /// Closes all connections, so that clients reconnect at once. Connections that wait for an answer get the
-    /// given time to finish.
-    pub(crate) async fn end(mut self, drain_timeout: Duration) {
-        // A failed send is harmless, because a task that has ended has no connections.
-        let _ = self.end.send(drain_timeout);
-        let _ = (&mut self.task.0).await;
+    /// Stops the checks, and returns the proxy for its end. `None` if it never listened.
+    pub(crate) fn into_proxy(self) -> Option<Proxy> {
+        lock(&self.listening).take()?.ok()
     }
 }
 
-/// Tries to open the port. It sets `failure` to the cause if that fails, and clears it otherwise.
-fn listen(endpoint: SocketAddr, pool: &Arc<Pool>, failure: &Mutex<Option<String>>) -> Option<Proxy> {
-    let proxy = Proxy::begin(endpoint, Arc::clone(pool));
-    *lock(failure) = proxy.as_ref().err().map(|error| format!("{endpoint}: {error}"));
-    proxy.ok()
+fn listen(endpoint: SocketAddr, pool: &Arc<Pool>) -> Result<Proxy, String> {
+    Proxy::begin(endpoint, Arc::clone(pool)).map_err(|error| format!("{endpoint}: {error}"))
 }
 
 impl HealthChecker {
-    /// Checks the servers, and retries a port that was taken, until `ended` delivers the time limit for draining.
-    async fn run(
-        self,
-        endpoint: SocketAddr,
-        pool: Arc<Pool>,
-        mut proxy: Option<Proxy>,
-        failure: Arc<Mutex<Option<String>>>,
-        ended: oneshot::Receiver<Duration>,
-    ) {
-        let checks = async {
-            loop {
-                self.check_all_servers(&pool).await;
-                if proxy.is_none() {
-                    proxy = listen(endpoint, &pool, &failure);
-                }
-                tokio::time::sleep(CHECK_INTERVAL).await;
+    /// Keeps checking the servers, and retries a port that was taken.
+    async fn run(self, endpoint: SocketAddr, pool: Arc<Pool>, listening: Arc<Listening>) {
+        loop {
+            self.check_all_servers(&pool).await;
+            if let Some(failed @ Err(_)) = &mut *lock(&listening) {
+                *failed = listen(endpoint, &pool);
             }
-        };
-        let drain_timeout = tokio::select! {
-            biased;
-            drain_timeout = ended => drain_timeout,
-            never = checks => never,
-        };
-        if let Some(proxy) = proxy {
-            proxy.end(drain_timeout.unwrap_or_default()).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
@@ -153,7 +130,8 @@ impl HealthChecker {
         match muster_answer {
             // Muster answers 503 when its k3s is about to stop.
             Ok(answer) if answer.status == 503 => CheckResult::Draining,
-            _ if is_api_ready => CheckResult::Ready,
+            Ok(_) if is_api_ready => CheckResult::Ready,
+            Err(_) if is_api_ready => CheckResult::Unconfirmed,
             _ => CheckResult::Failed,
         }
     }
@@ -207,7 +185,7 @@ mod tests {
         });
         assert_eq!(
             results,
-            [CheckResult::Ready, CheckResult::Draining, CheckResult::Failed, CheckResult::Ready]
+            [CheckResult::Ready, CheckResult::Draining, CheckResult::Failed, CheckResult::Unconfirmed]
         );
     }
 

@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use muster_core::config::Engine;
 use muster_core::types::{Instant, Rule, Why, lock};
+use muster_daemon::balance::disconnect_when_quiet;
 use muster_gossip::Mailbox;
 use muster_policies::address::election::{
-    ADDRESS_LIFETIME, ADVERT_INTERVAL, Conditions, Election, Fitness, Holder, Identity, MacAddress,
+    ADDRESS_LIFETIME, ADVERT_INTERVAL, Conditions, Election, Fitness, Holder, Identity, MacAddress, Output,
 };
 use muster_sys::edge::address::floating::Interface;
 use muster_sys::edge::clock;
@@ -28,8 +29,8 @@ use super::programs;
 
 /// Linux may remove the address this long before its lifetime ends.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(700);
-/// How long a voluntary release of the address waits for clients to become idle.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(700);
+/// How long a voluntary release of the address waits for requests to finish. New clients wait meanwhile.
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a machine that could not add the address leaves it to the others.
 const FAILURE_PAUSE: Duration = Duration::from_secs(30);
@@ -62,6 +63,8 @@ pub(super) struct Reading {
     pub(super) mac: Option<MacAddress>,
     /// The holder, and since when it is known.
     pub(super) holder: Option<(Holder, Instant)>,
+    /// Whether this machine is disconnecting its clients, to release the address.
+    pub(super) is_draining: bool,
     pub(super) fault: Option<Why>,
 }
 
@@ -94,10 +97,19 @@ fn is_assignment_due(now: Instant, assigned: Option<&Assigned>, inputs: Candidat
     inputs.ending.is_some() || assigned.is_none_or(|assigned| now >= assigned.renew_at)
 }
 
-/// Drains and stops the proxy. If the address stays here, the proxy's clients reconnect and reach k3s directly.
+/// Stops the proxy of an address that stays here. Its clients reconnect, and reach k3s directly.
 async fn end_proxy(assigned: Option<Assigned>) {
-    if let Some(proxy) = assigned.and_then(|assigned| assigned.proxy) {
+    if let Some(proxy) = assigned.and_then(|assigned| assigned.proxy?.into_proxy()) {
         proxy.end(DRAIN_TIMEOUT).await;
+    }
+}
+
+/// Repeats the holder's advert, because a drain can outlast the time after which its successor would forget it.
+async fn keep_advertising(link: &mut Link, election: &Election) -> std::convert::Infallible {
+    loop {
+        // Only ARP frames can fail, and none is sent.
+        let _ = link.send(Output { advert: Some(election.advert()), ..Output::default() }, election).await;
+        tokio::time::sleep(ADVERT_INTERVAL).await;
     }
 }
 
@@ -196,14 +208,19 @@ impl Candidate {
                     paused_until = now + FAILURE_PAUSE;
                     self.report(Some(describe_unassigned(self.address, &error)));
                 }
-            } else {
-                let is_unreachable_here = is_held && election.is_reached() == Some(false);
-                if is_unreachable_here {
+            } else if let Some(Assigned { proxy, .. }) = assigned.take() {
+                if election.is_reached() == Some(false) {
                     tracing::warn!(address = %self.address, "other machines cannot connect to the floating address here");
                 }
-                // While another machine has the address, too, it is removed without waiting for clients.
-                let drain_timeout = if election.has_rival() { Duration::ZERO } else { DRAIN_TIMEOUT };
-                self.remove(&interface, assigned, drain_timeout).await;
+                // Waiting for clients is of no use while another machine has the address, too, or none can reach it.
+                let has_clients = !election.has_rival() && election.is_reached() != Some(false);
+                let drain_timeout =
+                    if has_clients && !conditions.lacks_carrier { DRAIN_TIMEOUT } else { Duration::ZERO };
+                tokio::select! {
+                    biased;
+                    () = self.remove(&interface, proxy, drain_timeout) => {}
+                    never = keep_advertising(&mut link, &election) => match never {},
+                }
             }
 
             let now = clock::now();
@@ -325,13 +342,18 @@ impl Candidate {
     }
 
     /// Disconnects clients, then removes the address. In the other order, no packet could tell them to reconnect.
-    async fn remove(&self, interface: &Interface, assigned: &mut Option<Assigned>, drain_timeout: Duration) {
-        let Some(Assigned { proxy, .. }) = assigned.take() else { return };
-        if let Some(proxy) = proxy {
-            proxy.end(drain_timeout).await;
-        }
-        // HAProxy may have clients here, and so may k3s after a time without Muster.
-        if let Err(error) = sockets::abort_incoming(SocketAddr::new(self.address, API_PORT)) {
+    async fn remove(&self, interface: &Interface, proxy: Option<ApiProxy>, drain_timeout: Duration) {
+        let endpoint = SocketAddr::new(self.address, API_PORT);
+        self.update(|reading| reading.is_draining = true);
+        // The port stays taken until the address is gone, or k3s would accept the clients that reconnect.
+        let _port = match proxy.and_then(ApiProxy::into_proxy) {
+            Some(proxy) => Some(proxy.drain(drain_timeout).await),
+            None => {
+                disconnect_when_quiet(endpoint, |_| true, drain_timeout).await;
+                None
+            }
+        };
+        if let Err(error) = sockets::abort_incoming(endpoint) {
             tracing::warn!(address = %self.address, %error, "some clients of the API were not disconnected");
         }
 
@@ -354,6 +376,7 @@ impl Candidate {
             };
             reading.mac = Some(mac);
             reading.holder = holder.map(|holder| (holder, since));
+            reading.is_draining = false;
         });
     }
 

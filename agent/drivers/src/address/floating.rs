@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::api_proxy::{ApiProxy, HealthChecker};
-use super::candidate::{Candidate, CandidateInputs, Ending, Reading};
+use super::candidate::{Candidate, CandidateInputs, DRAIN_TIMEOUT, Ending, Reading};
 use super::leftover;
 use super::link::Contacts;
 use super::programs::Programs;
@@ -28,7 +28,7 @@ use muster_daemon::engine::client::Reader;
 
 /// How long a holder that is about to stop waits for a successor.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(1_500);
-const TASK_END_TIMEOUT: Duration = Duration::from_secs(4);
+const TASK_END_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Floating {
     address: Option<IpAddr>,
@@ -203,7 +203,13 @@ impl Floating {
         if matches!(self.holder(), Some((Holder::This, _))) && !self.inputs.borrow().is_alone {
             let has_moved =
                 |reading: &Reading| reading.holder.is_some_and(|(holder, _)| holder != Holder::This);
-            let _ = timeout(SUCCESSOR_TIMEOUT, self.reading.subscribe().wait_for(has_moved)).await;
+            let mut reading = self.reading.subscribe();
+            let is_moving =
+                |reading: &Reading| reading.is_draining || reading.holder.is_none() || has_moved(reading);
+            let has_begun = timeout(SUCCESSOR_TIMEOUT, reading.wait_for(is_moving)).await.is_ok();
+            if has_begun {
+                let _ = timeout(DRAIN_TIMEOUT + SUCCESSOR_TIMEOUT, reading.wait_for(has_moved)).await;
+            }
         }
     }
 

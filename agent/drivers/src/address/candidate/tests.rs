@@ -119,7 +119,7 @@ fn a_holder_keeps_its_time_and_only_a_change_wakes_the_loop() {
             is_woken(wake).await;
             candidate.publish(MAC, Some(holder));
             let holder = Some((holder, seen.now + Duration::from_secs(since)));
-            assert_eq!(*candidate.reading.borrow(), Reading { mac: Some(MAC), holder, fault: None });
+            assert_eq!(*candidate.reading.borrow(), Reading { mac: Some(MAC), holder, ..Reading::default() });
             assert_eq!(is_woken(wake).await, wakes);
             sleep(Duration::from_secs(1)).await;
         }

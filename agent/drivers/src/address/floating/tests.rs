@@ -22,7 +22,7 @@ pub(in crate::address) fn build_floating(real: &mut RealWorld, holder: Holder) -
     floating.reading.send_replace(Reading {
         mac: Some(MAC),
         holder: Some((holder, clock::now())),
-        fault: None,
+        ..Reading::default()
     });
     floating
 }
@@ -76,6 +76,26 @@ fn only_a_holder_that_can_have_a_successor_waits_for_one() {
             assert_eq!(clock::now() - began, waited);
             assert_eq!(*floating.inputs.borrow(), build_inputs(Fitness::default(), is_alone));
         }
+    });
+}
+
+#[test]
+fn k3s_does_not_stop_while_the_holder_drains_its_clients() {
+    with_engine(async |real, _| {
+        let floating = build_floating(real, Holder::This);
+        let began = clock::now();
+        let hand_over = async {
+            floating.reading.send_modify(|reading| reading.is_draining = true);
+            tokio::time::sleep(DRAIN_TIMEOUT).await;
+            floating
+                .reading
+                .send_replace(Reading { holder: Some((Holder::Peer(MAC), began)), ..Reading::default() });
+        };
+        let stop = async {
+            floating.prepare_for_k3s_stop().await;
+            clock::now() - began
+        };
+        assert_eq!(tokio::join!(hand_over, stop).1, DRAIN_TIMEOUT);
     });
 }
 

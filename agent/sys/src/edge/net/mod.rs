@@ -15,6 +15,8 @@ pub mod presence;
 #[cfg(target_os = "linux")]
 pub mod sockets;
 #[cfg(target_os = "linux")]
+pub mod tcp;
+#[cfg(target_os = "linux")]
 pub mod vxlan;
 
 use std::net::IpAddr;

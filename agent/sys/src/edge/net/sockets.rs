@@ -35,6 +35,7 @@ pub struct ListeningSocket {
 /// How long ago a connection last carried data, in each direction. The kernel counts in steps of up to 10 ms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Activity {
+    pub client: SocketAddr,
     pub since_sent: Duration,
     pub since_received: Duration,
 }
@@ -100,6 +101,15 @@ pub fn abort_incoming(at: SocketAddr) -> io::Result<()> {
     list_incoming(at)?.into_iter().try_for_each(abort)
 }
 
+/// Like [`abort_incoming`], for the connections that `should_abort` selects.
+pub fn abort_incoming_if(at: SocketAddr, mut should_abort: impl FnMut(&Activity) -> bool) -> io::Result<()> {
+    #[cfg(feature = "testing")]
+    crate::edge::seam::refuse_network()?;
+    let is_selected =
+        |entry: &InetResponse| read_activity(entry).is_some_and(|activity| should_abort(&activity));
+    list_incoming(at)?.into_iter().filter(is_selected).try_for_each(abort)
+}
+
 fn abort(InetResponse { header, .. }: InetResponse) -> io::Result<()> {
     match query(SOCK_DESTROY, NLM_F_ACK, request_connections(header.family, header.socket_id)) {
         // It has ended meanwhile.
@@ -149,7 +159,9 @@ fn read_activity(connection: &InetResponse) -> Option<Activity> {
         Some(Duration::from_millis(milliseconds.into()))
     };
 
+    let SocketId { destination_address, destination_port, .. } = connection.header.socket_id;
     Some(Activity {
+        client: SocketAddr::new(destination_address.to_canonical(), destination_port),
         since_sent: read(offset_of!(libc::tcp_info, tcpi_last_data_sent))?,
         since_received: read(offset_of!(libc::tcp_info, tcpi_last_data_recv))?,
     })

@@ -35,6 +35,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         hand_over_direct_clients,
     ),
     Scenario::new(
+        "address-busy-clients",
+        "the address moves by plan three times while nine clients write; no write fails",
+        hand_over_busy_clients,
+    ),
+    Scenario::new(
         "address-mute-rival",
         "the holder gives way to a server whose Muster is stopped, and an idle client learns of the move",
         give_way_to_mute_rival,
@@ -127,6 +132,33 @@ fn hand_over_direct_clients(ctx: &mut Context) -> Result<()> {
     let met = writer.stop(&lab.hosts)?;
     ctx.fact("writes", met.writes);
     ensure!(met.lost.is_empty(), "{} of {} writes failed: {:?}", met.lost.len(), met.writes, met.lost);
+    Ok(())
+}
+
+/// So many clients never pause at the same moment.
+fn hand_over_busy_clients(ctx: &mut Context) -> Result<()> {
+    const WRITERS: usize = 9;
+    const MOVES: usize = 3;
+    let lab = ctx.cluster().servers(3).file(SETTINGS.0, SETTINGS.1).up()?;
+    let mut current = holder(ctx, &lab, "a server has the address", 30, None)?;
+    let at = SocketAddr::new(ADDRESS.parse()?, 6443);
+    let start = |host| Writer::start(&lab.net(), host, at);
+    let writers = lab.hosts.iter().cycle().take(WRITERS).map(start).collect::<Result<Vec<_>>>()?;
+
+    for _ in 0..MOVES {
+        ctx.throughout(2, || Ok(()))?;
+        current.shell("systemctl stop muster")?;
+        let next = holder(ctx, &lab, "another server has the address", 15, Some(&current))?;
+        current.shell("systemctl start muster")?;
+        ctx.formed(&lab, &lab.hosts, 3, 60)?;
+        current = next;
+    }
+
+    let results = writers.into_iter().map(|writer| writer.stop(&lab.hosts)).collect::<Result<Vec<_>>>()?;
+    ctx.fact("writes", results.iter().map(|met| met.writes).sum::<usize>());
+    ctx.fact("slowest_write_ms", results.iter().map(|met| met.slowest).max().unwrap_or(0));
+    let lost = Vec::from_iter(results.iter().flat_map(|met| &met.lost));
+    ensure!(lost.is_empty(), "{} writes failed: {lost:?}", lost.len());
     Ok(())
 }
 
