@@ -177,6 +177,27 @@ fn a_failure_of_the_connection_is_named() {
 }
 
 #[test]
+fn a_command_that_waits_continues_after_a_lost_connection_and_is_not_sent_twice() {
+    let workstation = Workstation::new();
+    // The first login hands out a ticket and is cut off, the second fails, and the third gets the result.
+    let script = r#"#!/bin/sh
+echo login >>"$HOME/ssh.log"
+logins=$(wc -l <"$HOME/ssh.log")
+[ $logins = 2 ] && exit 255
+echo "muster relay 1"; read -r request; echo "$request" >"$HOME/request"
+echo '{"start":{"only_shows":false,"prints_secret":false,"has_tickets":true}}'
+[ $logins = 1 ] && printf 'begun\n\000"ticket"\n' && exit 255
+echo ended; exit 3
+"#;
+    workstation.install("ssh", script);
+
+    let (code, output, errors) = workstation.run(&["reboot", "--all", "--yes", "--wait"]);
+    assert_eq!((code, &*output), (Some(3), "begun\nended\n"), "{errors}");
+    let request = fs::read_to_string(workstation.path("request")).unwrap();
+    assert!(request.contains(r#"{"arguments":[],"#) && request.contains(r#""ticket":"ticket""#), "{request}");
+}
+
+#[test]
 fn the_variable_takes_the_place_of_the_flag() {
     let workstation = Workstation::new();
 

@@ -26,6 +26,7 @@ mod rebind;
 mod recover;
 mod relay;
 mod remove;
+mod resume;
 mod retry;
 mod revisions;
 mod rollout;
@@ -44,6 +45,7 @@ use std::process::ExitCode;
 
 use clap::FromArgMatches;
 use muster_client::cli::context::Invocation;
+use muster_client::cli::order::ticket::Ticket;
 use muster_client::cli::{
     DONE, FAILED, USAGE, exit_code, kubeconfig, output, reboot, remote, runtime, ssh, status, terminal,
     user_data, wants_json, workstation,
@@ -158,8 +160,7 @@ fn execute(cli: Cli) -> ExitCode {
     };
     let ctx = &Invocation { flags: cli.settings, json, remote, k3s_files: &K3sOnDisk };
     let is_read_only = cli.command.is_read_only();
-    // reqwest uses the process's default TLS provider, so install ring. A second install fails harmlessly.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    install_tls_provider();
     if is_read_only {
         // Exit quietly when piped into `head`. Commands that change something run to completion instead.
         sigpipe::reset();
@@ -181,6 +182,11 @@ fn execute(cli: Cli) -> ExitCode {
         return exit_code(Err(error), is_read_only);
     }
     dispatch(ctx, cli.command)
+}
+
+/// reqwest uses the process's default TLS provider, so this installs ring. A second install fails harmlessly.
+fn install_tls_provider() {
+    let _ = rustls::crypto::ring::default_provider().install_default();
 }
 
 /// Runs the command, and turns its result into the exit code.
@@ -225,13 +231,20 @@ fn dispatch(ctx: &Invocation, command: Command) -> ExitCode {
         Command::Discover => discover::discover(ctx),
         Command::Health { all: true, server, .. } => status::cluster::cluster(ctx, &server),
         Command::Health { ready, wait, .. } => {
+            if let Some(seconds) = wait {
+                let until_unix = muster_sys::edge::clock::wall_seconds().saturating_add_unsigned(seconds);
+                Ticket::Health { ready, until_unix }.hand_out(ctx);
+            }
             let wait = wait.map(std::time::Duration::from_secs);
             status::health::health(ctx, status::health::HealthQuery { ready, wait })
         }
         Command::Recover(args) => recover::recover(ctx, args),
         Command::Rebind(args) => rebind::rebind(ctx, &args),
         Command::Reset { args, wait } => match run_async(remove::reset::reset(ctx, args)) {
-            Ok(DONE) if wait.is_wanted() && ctx.status().is_ok() => up::arrival::follow_until_ready(ctx),
+            Ok(DONE) if wait.is_wanted() && ctx.status().is_ok() => {
+                Ticket::Join.hand_out(ctx);
+                up::arrival::follow_until_ready(ctx)
+            }
             other => other,
         },
         Command::Backup(command) => backup::backup(ctx, command),

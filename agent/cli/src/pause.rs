@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use muster_client::cli::context::{Invocation, require_root};
-use muster_client::cli::order::{Follow, submit_and_follow};
+use muster_client::cli::order::ticket::Ticket;
+use muster_client::cli::order::{Follow, follow_with_ticket};
 use muster_client::cli::status::log::parse_duration_ms;
 use muster_client::cli::terminal::screen;
 use muster_client::cli::{DONE, FAILED, WAITING, print_json, status};
@@ -116,9 +117,20 @@ fn order_pause(
     let order =
         Pause::after(highest_number, clock::wall_seconds(), cluster, &status.node.name, reason, seconds);
 
+    requests::submit(&state_dir, &order)?;
+    follow_pause(ctx, &order)
+}
+
+/// Finishes a `pause` or `resume` whose order was given before the connection was lost.
+pub(super) fn follow_again(ctx: &Invocation, order: &Pause) -> anyhow::Result<u8> {
+    let Some(in_force) = follow_pause(ctx, order)? else { return Ok(FAILED) };
+    report(ctx, &in_force, || vec!["The request is in force. To see it: muster status".to_owned()])
+}
+
+fn follow_pause(ctx: &Invocation, order: &Pause) -> anyhow::Result<Option<StatusPause>> {
     let follow = Follow { timeout: Some(DELIVERY_TIMEOUT), prints_receipt: false, ..Follow::default() };
-    let submit = || requests::submit(&state_dir, &order);
-    let answer = submit_and_follow(ctx, follow, submit, |status| read_pause(status, &order))?;
+    let ticket = Ticket::Pause(order.clone());
+    let answer = follow_with_ticket(ctx, follow, &ticket, &mut |status| read_pause(status, order))?;
     if answer.code == FAILED {
         return Ok(None);
     }

@@ -8,9 +8,10 @@ use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
 use muster_client::cli::context::{Invocation, is_root};
+use muster_client::cli::order::ticket::Ticket;
 use muster_client::cli::ssh::files;
-use muster_client::cli::ssh::protocol::{GREETING, Reply, Request, receive, send};
-use muster_client::cli::{FAILED, OutputKind, exit_code, output};
+use muster_client::cli::ssh::protocol::{GREETING, Reply, Request, Resume, receive, send};
+use muster_client::cli::{FAILED, OutputKind, exit_code, output, wants_json};
 use muster_core::gossip::Role;
 use muster_k3s::settings::K3sOnDisk;
 use muster_sys::edge::fs;
@@ -22,7 +23,7 @@ use super::backup::local::is_file_path;
 use super::revisions::RevisionCommand;
 use super::secrets::SecretsCommand;
 use super::upgrade::UpgradeCommand;
-use super::{execute, parse, report_usage, support};
+use super::{execute, install_tls_provider, parse, report_usage, resume, support};
 
 /// Serves one request on stdin and stdout. `connection` is `SSH_CONNECTION`, whose last word is the port of sshd.
 pub(super) fn relay(connection: &str) -> ExitCode {
@@ -31,13 +32,14 @@ pub(super) fn relay(connection: &str) -> ExitCode {
 
 fn serve(connection: &str) -> anyhow::Result<ExitCode> {
     writeln!(io::stdout(), "{GREETING}")?;
-    let request: Request = receive(&mut io::stdin().lock())?;
+    let mut request: Request = receive(&mut io::stdin().lock())?;
     request.terminal.make_current();
 
-    let mut cli = match parse(["muster"].into_iter().chain(request.arguments.iter().map(String::as_str))) {
+    let arguments = request.resume.as_ref().map_or(&request.arguments, |resume| &resume.arguments);
+    let mut cli = match parse(["muster"].into_iter().chain(arguments.iter().map(String::as_str))) {
         Ok(cli) => cli,
         Err(error) => {
-            reply(&Reply::Start { only_shows: true, prints_secret: false })?;
+            reply(&Reply::Start { only_shows: true, prints_secret: false, has_tickets: false })?;
             return Ok(report_usage(&error));
         }
     };
@@ -45,8 +47,12 @@ fn serve(connection: &str) -> anyhow::Result<ExitCode> {
         cli.output.get_or_insert(OutputKind::Json);
     }
     if let Err(refusal) = check_allowed_over_ssh(&cli) {
-        reply(&Reply::Start { only_shows: true, prints_secret: false })?;
+        reply(&Reply::Start { only_shows: true, prints_secret: false, has_tickets: false })?;
         return Err(refusal);
+    }
+
+    if let Some(resume) = request.resume.take() {
+        return continue_command(cli, resume);
     }
 
     let ctx = Invocation { flags: cli.settings.clone(), json: false, remote: None, k3s_files: &K3sOnDisk };
@@ -60,10 +66,28 @@ fn serve(connection: &str) -> anyhow::Result<ExitCode> {
     }
 
     let is_read_by_operator = cli.output != Some(OutputKind::Json) && !prints_secret(&cli.command);
-    let code = run_with_files(cli, &ctx.state_dir())?;
+    let code = run_with_files(cli, &request, &ctx.state_dir())?;
 
     print_advice(&request, code, is_read_by_operator);
     Ok(code)
+}
+
+/// Continues a command from its ticket. The command line only supplies the global options.
+fn continue_command(mut cli: Cli, Resume { ticket, .. }: Resume) -> anyhow::Result<ExitCode> {
+    let only_shows = cli.command.is_read_only();
+    reply(&Reply::Start { only_shows, prints_secret: false, has_tickets: true })?;
+    Ticket::enable();
+    install_tls_provider();
+
+    // That file may be on the workstation, and this machine has its token by now.
+    cli.settings.token_file = None;
+    let ctx = Invocation {
+        flags: cli.settings,
+        json: wants_json(cli.output)?,
+        remote: None,
+        k3s_files: &K3sOnDisk,
+    };
+    Ok(exit_code(resume::resume(&ctx, ticket), only_shows))
 }
 
 /// Adds the advice that only applies because the command ran over SSH.
@@ -143,7 +167,7 @@ fn find_other_servers(ctx: &Invocation, command: &Command) -> Option<Vec<IpAddr>
 
 /// Runs the command on temporary copies of the workstation's input files, and sends its result file back. The
 /// command's messages still show the workstation's paths.
-fn run_with_files(mut cli: Cli, state_dir: &Path) -> anyhow::Result<ExitCode> {
+fn run_with_files(mut cli: Cli, request: &Request, state_dir: &Path) -> anyhow::Result<ExitCode> {
     // Dropping a temporary directory deletes it, so these are kept until the command has ended.
     let mut staging_dirs = Vec::new();
     let mut fetch = |typed: String| -> anyhow::Result<PathBuf> {
@@ -164,7 +188,13 @@ fn run_with_files(mut cli: Cli, state_dir: &Path) -> anyhow::Result<ExitCode> {
 
     let Some(result) = find_output_path(&mut cli.command) else {
         let only_shows = cli.command.is_read_only();
-        reply(&Reply::Start { only_shows, prints_secret: prints_secret(&cli.command) })?;
+        // Other commands that only show something wait for nothing, and may print any bytes.
+        let has_tickets =
+            request.takes_tickets && (!only_shows || matches!(cli.command, Command::Health { .. }));
+        reply(&Reply::Start { only_shows, prints_secret: prints_secret(&cli.command), has_tickets })?;
+        if has_tickets {
+            Ticket::enable();
+        }
         return Ok(execute(cli));
     };
 

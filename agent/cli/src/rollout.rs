@@ -1,5 +1,6 @@
 //! Shared code of the commands that change the whole cluster from one server.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
@@ -12,14 +13,17 @@ use muster_core::config::Settings;
 use muster_core::decide::admission::Operation;
 use muster_core::decide::heal::quorum;
 use muster_core::gossip::Role;
+use muster_core::k3s::K3sRole;
 use muster_core::ledger::Record;
 use muster_core::order::check::{admit_by_status, own};
 use muster_core::order::rollout::{Rotation, read_rotation};
 use muster_core::status::Status;
 use muster_core::types::ClusterId;
+use muster_kube::KubeApi;
 use muster_sys::edge::http::Http;
 
 use super::backup;
+use super::local_k3s::LocalK3s;
 use super::recover::destroyed::ready_api;
 
 /// This machine, verified to be a ready server of its cluster.
@@ -41,6 +45,24 @@ impl<'a> ServingServer<'a> {
         let cluster =
             own::check_serving_server(&record, current(&status)).map_err(anyhow::Error::msg)?.clone();
         Ok(Self { ctx, settings, record, status, cluster })
+    }
+
+    /// Like `here`, for a command that has given its order already, and so has nothing left to refuse.
+    pub(super) fn after_order(ctx: &'a Invocation) -> anyhow::Result<Self> {
+        let settings = ctx.settings()?;
+        let record = read_ledger_in(&settings.state_dir)?;
+        let status = ctx.status()?;
+        let cluster =
+            status.certificate.as_ref().context("this machine knows no cluster")?.cluster_id.clone();
+        Ok(Self { ctx, settings, record, status, cluster })
+    }
+
+    /// Like `reach_cluster`, whether or not the API takes requests just now.
+    pub(super) fn into_cluster(self, http: &Http) -> anyhow::Result<Cluster<'_>> {
+        let (paths, loopback) = self.ctx.local_k3s();
+        let api = KubeApi::local(http, K3sRole::Server, &paths, SocketAddr::new(loopback, 6443))
+            .required("this machine is no longer a server. On a server, see: muster status")?;
+        Ok(Cluster { status: self.status, record: self.record, api, runtime: runtime()? })
     }
 
     pub(super) fn reach_cluster(self, http: &Http) -> anyhow::Result<Cluster<'_>> {

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use muster_client::cli::context::{Invocation, require_root};
-use muster_client::cli::order::{Follow, follow_order, reserve_stdout};
+use muster_client::cli::order::ticket::Ticket;
+use muster_client::cli::order::{Follow, follow_with_ticket, reserve_stdout};
 use muster_client::cli::{DONE, FAILED, WAITING, read_ledger_in, runtime};
 use muster_core::decide::admission::Operation;
 use muster_core::decide::admission::requirements::KeyRotation;
@@ -101,17 +102,13 @@ fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
     let server = ServingServer::here(ctx, "muster secrets rotate")?;
     let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
     let paths = Paths::of(settings);
-    let read_key_state = || {
-        key_file::state(&paths)
-            .assume_absent("with an unreadable key state, no rotation starts or counts as done")
-    };
     // If a request is pending already, only follow that rotation.
     let state_before = match requests::read::<KeysRequest>(state_dir) {
         Known::Yes(pending) => pending.from,
         Known::Absent | Known::Unknown(_) => {
             require_rotatable(&server, &paths)?;
-            let from =
-                read_key_state().context("k3s's state of encryption cannot be read. Nothing was changed")?;
+            let from = read_key_state(&paths)
+                .context("k3s's state of encryption cannot be read. Nothing was changed")?;
             if !server.may_restart(yes, "muster secrets rotate") {
                 return Ok(FAILED);
             }
@@ -121,10 +118,22 @@ fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
         }
     };
     println!("The servers restart one at a time, in three rounds. Ctrl-C does not stop them.");
+    follow_rotation(ctx, &state_before)
+}
+
+fn read_key_state(paths: &Paths) -> Option<KeyState> {
+    key_file::state(paths).assume_absent("with an unreadable key state, no rotation starts or counts as done")
+}
+
+pub(super) fn follow_rotation(ctx: &Invocation, from: &KeyState) -> anyhow::Result<u8> {
+    let settings = ctx.settings()?;
+    let state_dir = &settings.state_dir;
+    let paths = Paths::of(&settings);
+    let ticket = Ticket::RotateKey { from: from.clone() };
     let is_request_gone = || fs::known_there(&requests::path::<KeysRequest>(state_dir)).is_absent();
     let follow = Follow { timeout: Some(ROTATION_TIMEOUT), ..Follow::default() };
-    let answer = follow_order(ctx, follow, &mut |status| {
-        read_key_rotation(status, is_request_gone(), &state_before, read_key_state().as_ref())
+    let answer = follow_with_ticket(ctx, follow, &ticket, &mut |status| {
+        read_key_rotation(status, is_request_gone(), from, read_key_state(&paths).as_ref())
     })?;
 
     match answer.code {

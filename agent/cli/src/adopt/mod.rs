@@ -9,6 +9,8 @@ mod undo;
 use muster_client::cli::context::{Invocation, require_root};
 use muster_core::types::CaHash;
 
+pub(super) use self::take_over::follow_take_over;
+
 /// The Lease that names the one server on which an adoption may begin. It is never renewed.
 const FIRST_SERVER_LEASE: &str = "muster-adoption";
 

@@ -3,7 +3,8 @@
 
 use anyhow::{Context, anyhow, ensure};
 use muster_client::cli::context::Invocation;
-use muster_client::cli::order::{Follow, reserve_stdout, submit_and_follow};
+use muster_client::cli::order::ticket::Ticket;
+use muster_client::cli::order::{Follow, follow_with_ticket, reserve_stdout};
 use muster_client::cli::terminal::screen;
 use muster_client::cli::{FAILED, runtime};
 use muster_core::decide::admission::adoption::TakeOverFacts;
@@ -58,8 +59,14 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
     server.back_up()?;
     // Orders are numbered, so this one must be higher than any that a machine has seen.
     let order = claims().map(|claim| claim.order).max().unwrap_or(0).saturating_add(1);
-    let submit = || requests::submit(&server.settings.state_dir, &AdoptRequest::TakeOver { order });
-    let answer = submit_and_follow(ctx, Follow::default(), submit, |status| read_take_over(status, order))?;
+    requests::submit(&server.settings.state_dir, &AdoptRequest::TakeOver { order })?;
+    follow_take_over(ctx, order)
+}
+
+pub(crate) fn follow_take_over(ctx: &Invocation, order: u64) -> anyhow::Result<u8> {
+    let ticket = Ticket::TakeOver { order };
+    let answer =
+        follow_with_ticket(ctx, Follow::default(), &ticket, &mut |status| read_take_over(status, order))?;
     if answer.is_done() {
         paragraph!("Done: Muster runs k3s on every machine that answers.");
     }

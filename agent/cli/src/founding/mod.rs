@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 
 use anyhow::bail;
 use muster_client::cli::context::Invocation;
-use muster_client::cli::order::{Follow, Wait, follow_order, reserve_stdout};
+use muster_client::cli::order::ticket::Ticket;
+use muster_client::cli::order::{Follow, Wait, follow_with_ticket, reserve_stdout};
 use muster_client::cli::{DONE, FAILED, print_json, read_ledger_in, status};
 use muster_core::decide::AnnulRequest;
 use muster_core::decide::founding::annul::Objectors;
@@ -102,9 +103,13 @@ pub(super) fn annul(
     let request = AnnulRequest { era: record.era, reason: reason.trim().to_owned(), destroyed };
     requests::submit(&state_dir, &request)?;
 
-    let era = record.era;
+    follow_annulment(ctx, record.era, wait)
+}
+
+pub(super) fn follow_annulment(ctx: &Invocation, era: u64, wait: Wait) -> anyhow::Result<u8> {
+    let follow = Follow { wait, ..Follow::default() };
     let answer =
-        follow_order(ctx, Follow { wait, ..Follow::default() }, &mut |status| read_annulment(status, era))?;
+        follow_with_ticket(ctx, follow, &Ticket::Annul { era }, &mut |status| read_annulment(status, era))?;
     Ok(answer.conclude(
         &format!("Era {era} has ended. To see what follows: muster why"),
         &format!("Muster ends era {era} within seconds. To see it: muster why"),

@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 
 use anyhow::{Context, bail};
 use muster_client::cli::context::Invocation;
-use muster_client::cli::order::{Follow, follow_order};
+use muster_client::cli::order::ticket::Ticket;
+use muster_client::cli::order::{Follow, Wait, follow_with_ticket};
 use muster_client::cli::{FAILED, runtime};
 use muster_core::k3s::K3sRole;
 use muster_core::order::check::removal::sign_of_life;
@@ -14,6 +15,7 @@ use muster_core::types::labels::DESTROYED;
 use muster_core::types::{Known, format_duration};
 use muster_kube::KubeApi;
 use muster_sys::edge::http::Http;
+use muster_sys::edge::task::Runtime;
 
 use super::RecoverArgs;
 use crate::local_k3s::LocalK3s;
@@ -25,19 +27,32 @@ pub(super) fn free_pods(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<
     if !runtime.block_on(label_as_destroyed(ctx, args, &api))? {
         return Ok(Some(FAILED));
     }
+    follow(ctx, &runtime, &api, &args.destroyed, args.wait).map(Some)
+}
+
+/// Waits until the pods of the machines that were declared destroyed are freed.
+pub(crate) fn follow(
+    ctx: &Invocation,
+    runtime: &Runtime,
+    api: &KubeApi<'_>,
+    names: &[String],
+    wait: Wait,
+) -> anyhow::Result<u8> {
     let are_pods_freed = |name: &str| match runtime.block_on(api.node(name)) {
         Known::Yes(node) => node.is_out_of_service(),
         Known::Absent => true,
         Known::Unknown(_) => false,
     };
-    let follow = Follow { wait: args.wait, ..Follow::default() };
-    let answer =
-        follow_order(ctx, follow, &mut |status| read_destroyed(status, &args.destroyed, are_pods_freed))?;
-    Ok(Some(answer.conclude(
+    let follow = Follow { wait, ..Follow::default() };
+    let ticket = Ticket::Destroyed(names.to_vec());
+    let answer = follow_with_ticket(ctx, follow, &ticket, &mut |status| {
+        read_destroyed(status, names, are_pods_freed)
+    })?;
+    Ok(answer.conclude(
         "Done. Kubernetes starts the pods on other machines.",
         "\nA server carries it out within a minute, unless a machine still answers at that address.\n\
          To see whether it did: muster status",
-    )))
+    ))
 }
 
 /// The API of this server, if it takes requests.

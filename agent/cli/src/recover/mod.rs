@@ -20,7 +20,8 @@ use std::time::Duration;
 
 use anyhow::bail;
 use muster_client::cli::context::{Invocation, exit_unconfirmed};
-use muster_client::cli::order::{Follow, Wait, follow_order, reserve_stdout, submit_and_follow};
+use muster_client::cli::order::ticket::Ticket;
+use muster_client::cli::order::{Follow, Wait, follow_with_ticket, reserve_stdout};
 use muster_client::cli::{DONE, FAILED, read_ledger_in, runtime, status};
 use muster_config::Flags;
 use muster_core::decide::admission::Operation;
@@ -161,14 +162,14 @@ fn rebuild_etcd(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: S
     };
     requests::submit(&ctx.state_dir(), &request)?;
     println!("\nMuster is starting the recovery, and cancels it if a server becomes healthy again.");
-    follow_recovery(ctx, args, request.after)
+    follow_recovery(ctx, args.wait, request.after)
 }
 
 /// Follows the new recovery, if the operator waits for it. `after` is the number of the previous recovery.
-fn follow_recovery(ctx: &Invocation, args: &RecoverArgs, after: u64) -> anyhow::Result<u8> {
+pub(super) fn follow_recovery(ctx: &Invocation, wait: Wait, after: u64) -> anyhow::Result<u8> {
     let state_dir = ctx.state_dir();
-    let follow = Follow { wait: args.wait, ..Follow::default() };
-    let answer = follow_order(ctx, follow, &mut |status| {
+    let follow = Follow { wait, ..Follow::default() };
+    let answer = follow_with_ticket(ctx, follow, &Ticket::Recover { after }, &mut |status| {
         // The service writes the ledger, then deletes the request. Reading in the opposite order cannot miss both.
         let is_requested = !requests::read::<RecoverRequest>(&state_dir).is_absent();
         read_recovery(status, read_ledger_in(&state_dir).ok().as_ref(), after, is_requested)
@@ -317,15 +318,25 @@ pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool, wait: Wait) -> anyho
         return Ok(exit_unconfirmed());
     }
     let request = FoldRequest { into: peer.address.to_string(), asked_unix: clock::wall_seconds() };
-    // The ledger counts how often data was moved aside. A machine without data has nothing to move.
+    requests::submit(&state_dir, &request)?;
+    follow_fold(ctx, &peer.name, (record.data != Data::None).then_some(record.discarded), wait)
+}
+
+/// `discarded` is the ledger's earlier count of how often data was moved aside, or `None` if there is no data to move.
+pub(super) fn follow_fold(
+    ctx: &Invocation,
+    into: &str,
+    discarded: Option<u64>,
+    wait: Wait,
+) -> anyhow::Result<u8> {
     let has_moved =
-        || record.data == Data::None || ctx.read_ledger().is_ok_and(|now| now.discarded > record.discarded);
-    let submit = || requests::submit(&state_dir, &request);
-    let answer = submit_and_follow(ctx, Follow { wait, ..Follow::default() }, submit, |status| {
-        read_fold(status, &peer.name, has_moved())
+        || discarded.is_none_or(|before| ctx.read_ledger().is_ok_and(|now| now.discarded > before));
+    let ticket = Ticket::Fold { into: into.to_owned(), discarded };
+    let answer = follow_with_ticket(ctx, Follow { wait, ..Follow::default() }, &ticket, &mut |status| {
+        read_fold(status, into, has_moved())
     })?;
     Ok(answer.conclude(
-        &format!("Done: this machine is in the cluster of {}.", peer.name),
+        &format!("Done: this machine is in the cluster of {into}."),
         "Muster carries it out. To follow it: muster why",
     ))
 }

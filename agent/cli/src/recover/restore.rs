@@ -88,7 +88,7 @@ pub(super) fn roll_back_cluster(
     };
     requests::submit(&settings.state_dir, &request)?;
     println!("\nMuster carries it out.");
-    follow_recovery(ctx, args, request.after)
+    follow_recovery(ctx, args.wait, request.after)
 }
 
 fn print_rollback_plan(age: &str) {

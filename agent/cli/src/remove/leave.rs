@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use muster_client::cli::context::{Invocation, exit_unconfirmed};
-use muster_client::cli::order::{Answer, Follow, Wait, reserve_stdout, submit_and_follow};
+use muster_client::cli::order::ticket::Ticket;
+use muster_client::cli::order::{
+    Answer, Follow, Wait, follow_with_ticket, reserve_stdout, submit_and_follow,
+};
 use muster_client::cli::{DONE, FAILED, read_ledger_in, runtime};
 use muster_core::decide::heal::LeaveRequest;
 use muster_core::gossip::Role;
@@ -129,15 +132,25 @@ pub(crate) fn leave(
     }
 
     let request = LeaveRequest::by_person(reason.trim(), ignores_budgets, clock::wall_seconds());
-    let answer = order_to_leave(ctx, &request, Follow { wait, ..Follow::default() })?;
-    let code = answer.conclude(
-        "This machine has left. To join again: muster leave --cancel",
-        "Muster carries it out. To follow it: muster why. To take it back: muster leave --cancel",
-    );
+    requests::submit(&state_dir, &request)?;
+    let answer = follow_leave(ctx, request, wait)?;
     if answer.is_done() && matches!(record.data, Data::Member { role: Role::Agent, .. }) {
         println!("To delete its Node, on a server: muster remove {}", ctx.status()?.node.name);
     }
-    Ok(code)
+    Ok(answer.code)
+}
+
+/// Follows this machine's order to leave, and prints how it has ended.
+pub(crate) fn follow_leave(ctx: &Invocation, request: LeaveRequest, wait: Wait) -> anyhow::Result<Answer> {
+    let mut order = LeaveOrder::new(&request);
+    let follow = Follow { wait, ..Follow::default() };
+    let answer =
+        follow_with_ticket(ctx, follow, &Ticket::Leave(request), &mut |status| order.read_here(status))?;
+    answer.conclude(
+        "This machine has left. To join again: muster leave --cancel",
+        "Muster carries it out. To follow it: muster why. To take it back: muster leave --cancel",
+    );
+    Ok(answer)
 }
 
 /// Orders this machine to leave, and to stay out across reboots.

@@ -24,7 +24,7 @@ use muster_sys::edge::clock;
 
 use super::edit::Draft;
 use super::preview::{is_healthy, list_machines_to_align, print_effects, print_file_notes, print_overrides};
-use super::progress::{collect_votes, roll_out};
+use super::progress::{collect_votes, resume_rollout, roll_out};
 use super::state::{find_highest_number, read_overview, read_stored};
 use super::store_check::warn_of_unusable_store;
 use crate::backup;
@@ -174,6 +174,15 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
 
     if code == DONE && !args.no_wait {
         back_up_result(ctx, &proposal.after.settings);
+    }
+    Ok(code)
+}
+
+/// Finishes a change or an undo that was submitted before the connection was lost.
+pub(crate) fn resume(ctx: &Invocation, change: &Revisions, no_wait: bool) -> anyhow::Result<u8> {
+    let code = resume_rollout(ctx, change, no_wait)?;
+    if code == DONE && !no_wait {
+        back_up_result(ctx, &ctx.settings()?);
     }
     Ok(code)
 }

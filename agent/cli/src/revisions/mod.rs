@@ -21,6 +21,7 @@ use muster_config::Flags;
 use muster_config::description::Mode;
 use muster_policies::revisions::receipt::Machine;
 
+pub(super) use self::change::resume;
 use self::change::{ChangeArgs, change};
 use self::edit::PutArgs;
 use self::preview::count_live_servers;

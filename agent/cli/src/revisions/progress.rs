@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use muster_client::cli::context::Invocation;
-use muster_client::cli::order::{Answer, Follow, submit_and_follow};
+use muster_client::cli::order::ticket::Ticket;
+use muster_client::cli::order::{Answer, Follow, follow_order};
 use muster_client::cli::terminal::screen;
 use muster_client::cli::{WAITING, print_json};
 use muster_core::config::revisions::{Revisions, Stage};
@@ -21,8 +22,12 @@ use muster_daemon::revisions::REQUEST;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(150);
 const RESUBMIT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Submits `change`, and follows it to the end. `derive_receipt` computes the receipt from the current state.
-fn submit_change(
+fn submit(ctx: &Invocation, change: &Revisions) -> anyhow::Result<()> {
+    Ok(REQUEST.replace(&ctx.state_dir(), change)?)
+}
+
+/// Follows a submitted change to the end. `derive_receipt` computes the receipt from the current state.
+fn follow_change(
     ctx: &Invocation,
     change: &Revisions,
     timeout: Option<Duration>,
@@ -30,10 +35,9 @@ fn submit_change(
 ) -> anyhow::Result<Answer> {
     let follow = Follow { timeout, prints_receipt: false, ..Follow::default() };
     let state_dir = ctx.state_dir();
-    let submit = || anyhow::Ok(REQUEST.replace(&state_dir, change)?);
     let mut resubmit_at = clock::now();
 
-    submit_and_follow(ctx, follow, submit, |status| {
+    follow_order(ctx, follow, &mut |status| {
         // Read errors are ignored: the change then counts as not yet delivered, and the next poll reads again.
         let saved = read_stored(ctx).unwrap_or_default();
         let overview = read_overview(ctx).unwrap_or_default();
@@ -45,7 +49,7 @@ fn submit_change(
             && fs::known_there(&REQUEST.path(&state_dir)).is_absent();
         if should_resubmit {
             resubmit_at = clock::now() + RESUBMIT_INTERVAL;
-            if let Err(cause) = submit() {
+            if let Err(cause) = submit(ctx, change) {
                 let blocker = Blocker::new(Cause::Failed, format!("{cause:#}"));
                 return Receipt { state: State::Refused(blocker), ..derive_receipt(&snapshot) };
             }
@@ -57,8 +61,9 @@ fn submit_change(
 /// Returns whether every live machine has accepted a proposal. Otherwise the reason is printed.
 pub(super) fn collect_votes(ctx: &Invocation, proposal: &Revisions) -> anyhow::Result<bool> {
     println!("Every live machine checks the change.");
+    submit(ctx, proposal)?;
     let mut answer =
-        submit_change(ctx, proposal, Some(CHECK_TIMEOUT), &|snapshot| snapshot.derive_vote_receipt())?;
+        follow_change(ctx, proposal, Some(CHECK_TIMEOUT), &|snapshot| snapshot.derive_vote_receipt())?;
     if answer.is_done() {
         return Ok(true);
     }
@@ -79,7 +84,23 @@ pub(super) fn collect_votes(ctx: &Invocation, proposal: &Revisions) -> anyhow::R
 
 /// Submits a change of the settings in force, and follows the rollout until every live machine has it.
 pub(super) fn roll_out(ctx: &Invocation, change: &Revisions, no_wait: bool) -> anyhow::Result<u8> {
-    let mut answer = submit_change(ctx, change, None, &|snapshot| snapshot.derive_receipt(no_wait))?;
+    submit(ctx, change)?;
+    follow_rollout(ctx, change, no_wait)
+}
+
+/// Follows a change again after this server's reboot. The service does not keep a change that it has postponed, so
+/// that one is submitted again. Its stamp is the same, so it cannot be applied twice.
+pub(super) fn resume_rollout(ctx: &Invocation, change: &Revisions, no_wait: bool) -> anyhow::Result<u8> {
+    let is_unsaved = read_stored(ctx)?.is_none_or(|saved| saved.stamp < change.stamp);
+    if is_unsaved && fs::known_there(&REQUEST.path(&ctx.state_dir())).is_absent() {
+        submit(ctx, change)?;
+    }
+    follow_rollout(ctx, change, no_wait)
+}
+
+fn follow_rollout(ctx: &Invocation, change: &Revisions, no_wait: bool) -> anyhow::Result<u8> {
+    Ticket::Revision { change: Box::new(change.clone()), no_wait }.hand_out(ctx);
+    let mut answer = follow_change(ctx, change, None, &|snapshot| snapshot.derive_receipt(no_wait))?;
 
     // With `--no-wait`, "done" only means that the rollout has begun.
     if no_wait && answer.is_done() {

@@ -12,6 +12,7 @@ use anyhow::{Context, anyhow, bail};
 use muster_client::access::find_admin_group;
 use muster_client::cli::context::Invocation;
 use muster_client::cli::kubeconfig::admins::wait_for_binding;
+use muster_client::cli::order::ticket::Ticket;
 use muster_client::cli::terminal::Terminal;
 use muster_client::cli::workstation::print_token;
 use muster_client::cli::{DONE, FAILED, output, runtime};
@@ -180,21 +181,36 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
         eprintln!("The new token could not be printed: {cause}. When the change is over: muster token show");
     }
 
-    let settings = await_new_token(ctx, &server, old, &new)?;
+    let RotateArgs { passwords, wait, .. } = args;
+    Ticket::RotateToken { old: old.expose().to_owned(), new: new.expose().to_owned(), passwords, wait }
+        .hand_out(ctx);
+    finish(ctx, &server, old, &new, passwords, wait)
+}
+
+/// Follows a rotation that has begun. `needs_passwords` and `wait` are the flags `--passwords` and `--wait`.
+pub(super) fn finish(
+    ctx: &Invocation,
+    server: &ServingServer<'_>,
+    old: &Secret,
+    new: &Secret,
+    needs_passwords: bool,
+    wait: bool,
+) -> anyhow::Result<u8> {
+    let settings = await_new_token(ctx, server, old, new)?;
     // Wait for the new role binding before the backup, so that a restore does not bring the old one back.
-    let are_kubeconfigs_revoked = await_new_binding(ctx, &find_admin_group(&settings.cluster, &new))?;
+    let are_kubeconfigs_revoked = await_new_binding(ctx, &find_admin_group(&settings.cluster, new))?;
     back_up_with_new_token(ctx, &settings);
-    print_token_advice(&new, are_kubeconfigs_revoked);
+    print_token_advice(new, are_kubeconfigs_revoked);
 
     // Each rotation adds a part to the token. The passwords are new if they are derived from that newest part.
-    let has_new_passwords = successor::password_sources(&new).first() == Some(&successor::key_source(&new));
+    let has_new_passwords = successor::password_sources(new).first() == Some(&successor::key_source(new));
     // `begin` may have continued an earlier rotation that keeps the passwords.
-    if args.passwords && !has_new_passwords {
+    if needs_passwords && !has_new_passwords {
         bail!("the change that had begun keeps k3s's passwords. To change them, run this command again");
     }
     let outcome = if !has_new_passwords {
         PasswordOutcome::Kept
-    } else if passwords::follow(&server, &settings, args.wait || Terminal::current().stderr)? {
+    } else if passwords::follow(server, &settings, wait || Terminal::current().stderr)? {
         PasswordOutcome::Changed
     } else {
         PasswordOutcome::Changing
@@ -203,13 +219,13 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     let state_dir = &server.settings.state_dir;
     let rotation = next_token_file::FILE.read(state_dir).required("the new token is not saved")?;
     if rotation.leaked {
-        print_recipients(&server, &rotation);
+        print_recipients(server, &rotation);
     }
     if has_new_passwords {
         eprintln!("\n{}", if rotation.leaked { WORKER_ADVICE_AFTER_LEAK } else { WORKER_ADVICE });
     }
     eprintln!("{}", passwords::describe_old_token(outcome));
-    Ok(if args.wait && outcome == PasswordOutcome::Changing { FAILED } else { DONE })
+    Ok(if wait && outcome == PasswordOutcome::Changing { FAILED } else { DONE })
 }
 
 /// Waits until the rotation is over, and returns the settings from then. Fails unless they have the token `new`.

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use muster_client::cli::context::Invocation;
-use muster_client::cli::order::{Answer, Follow, Wait, follow_order};
+use muster_client::cli::order::ticket::Ticket;
+use muster_client::cli::order::{Answer, Follow, Wait, follow_order, follow_with_ticket};
 use muster_client::cli::{DONE, WAITING};
 use muster_core::config::FoundingMode;
 use muster_core::founding::OpenRequest;
@@ -65,7 +66,8 @@ pub(crate) fn follow_founding(ctx: &Invocation, kind: OrderKind, era: u64, wait:
         record.certificate.is_none() && record.register.promised.is_none() && !record.restores_alone()
     };
 
-    let answer = follow_order(ctx, Follow { wait, ..Follow::default() }, &mut |status| {
+    let ticket = Ticket::Founding { kind, era };
+    let answer = follow_with_ticket(ctx, Follow { wait, ..Follow::default() }, &ticket, &mut |status| {
         // Muster records the founding in the ledger, and then deletes the request. Reading in the opposite order
         // keeps a founding that begins right now from looking like an expired request.
         if requests::read::<OpenRequest>(&run_dir).is_absent() && ctx.read_ledger().is_ok_and(has_not_begun) {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use muster_client::cli::context::{Invocation, require_root};
+use muster_client::cli::order::ticket::Ticket;
 use muster_client::cli::terminal::screen::Detail;
 use muster_client::cli::{DONE, runtime};
 use muster_config::Env;
@@ -64,7 +65,12 @@ pub(super) fn install_and_start(ctx: &Invocation, detail: Detail) -> anyhow::Res
 }
 
 pub(super) fn up(ctx: &Invocation, detail: Detail) -> anyhow::Result<u8> {
-    let status_file = install_and_start(ctx, detail)?;
+    follow(ctx, &install_and_start(ctx, detail)?, detail)
+}
+
+/// Follows a machine on which Muster has been started.
+pub(super) fn follow(ctx: &Invocation, status_file: &Path, detail: Detail) -> anyhow::Result<u8> {
+    Ticket::Join.hand_out(ctx);
     // If another installer has set up k3s here, Muster only watches it.
     if super::watched::is_watched(ctx) {
         return super::watched::follow_until_watched(ctx);
@@ -72,7 +78,7 @@ pub(super) fn up(ctx: &Invocation, detail: Detail) -> anyhow::Result<u8> {
 
     let code = if detail.is_verbose() {
         println!("Muster is running as a service. Its progress follows; Ctrl-C does not stop it");
-        reasons::follow_reasons(&status_file)?
+        reasons::follow_reasons(status_file)?
     } else {
         arrival::follow_until_ready(ctx)?
     };

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use muster_client::cli::context::Invocation;
-use muster_client::cli::order::{Follow, Wait, reserve_stdout, submit_and_follow};
+use muster_client::cli::order::ticket::Ticket;
+use muster_client::cli::order::{Follow, Wait, follow_with_ticket, reserve_stdout};
 use muster_client::cli::{DONE, FAILED, print_json, terminal};
 use muster_config::k3s_version;
 use muster_core::config::K3sSettings;
@@ -333,16 +334,17 @@ fn order_k3s_upgrade(
     upgrade: &Upgrade,
     wait: Wait,
 ) -> anyhow::Result<u8> {
-    let submit = || {
-        requests::submit(state_dir, upgrade)?;
-        paragraph!(
-            "Every server gets {release} now. Then they restart one at a time, and the agents follow."
-        );
-        println!("To withdraw the request: muster upgrade --cancel");
-        Ok(())
-    };
+    requests::submit(state_dir, upgrade)?;
+    paragraph!("Every server gets {release} now. Then they restart one at a time, and the agents follow.");
+    println!("To withdraw the request: muster upgrade --cancel");
+    follow_k3s_upgrade(ctx, upgrade, wait)
+}
+
+pub(super) fn follow_k3s_upgrade(ctx: &Invocation, upgrade: &Upgrade, wait: Wait) -> anyhow::Result<u8> {
+    let release = &upgrade.release;
     let follow = Follow { wait, settle_time: SETTLE_PERIOD, ..Follow::default() };
-    let answer = submit_and_follow(ctx, follow, submit, |status| read_k3s_upgrade(status, upgrade))?;
+    let ticket = Ticket::UpgradeK3s(upgrade.clone());
+    let answer = follow_with_ticket(ctx, follow, &ticket, &mut |status| read_k3s_upgrade(status, upgrade))?;
     Ok(answer.conclude(&format!("Done: every machine that answers runs k3s {release}."), SEE_PROGRESS))
 }
 

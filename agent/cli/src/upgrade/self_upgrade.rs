@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use muster_client::cli::context::Invocation;
-use muster_client::cli::order::{Follow, Wait, reserve_stdout, submit_and_follow};
+use muster_client::cli::order::ticket::Ticket;
+use muster_client::cli::order::{Follow, Wait, follow_with_ticket, reserve_stdout};
 use muster_client::cli::runtime;
 use muster_core::decide::admission::{Operation, requirements};
 use muster_core::order::rollout::{awaited_machines, list_at_stage, read_muster_upgrade};
@@ -58,16 +59,18 @@ pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::
 
 /// Asks the cluster to upgrade to `release`, and follows the progress.
 fn roll_out(ctx: &Invocation, state_dir: &Path, release: &MusterRelease, wait: Wait) -> anyhow::Result<u8> {
-    let submit = || {
-        requests::submit(state_dir, &release.clone().into_progress(MusterStage::Fetching, /* cause */ ""))?;
-        paragraph!(
-            "Every server gets Muster {} now. They try it one at a time, and the agents follow. k3s keeps running.",
-            release.version
-        );
-        Ok(())
-    };
+    requests::submit(state_dir, &release.clone().into_progress(MusterStage::Fetching, /* cause */ ""))?;
+    paragraph!(
+        "Every server gets Muster {} now. They try it one at a time, and the agents follow. k3s keeps running.",
+        release.version
+    );
+    follow(ctx, release, wait)
+}
+
+pub(crate) fn follow(ctx: &Invocation, release: &MusterRelease, wait: Wait) -> anyhow::Result<u8> {
+    let ticket = Ticket::UpgradeMuster(release.clone());
     let mut machines = Vec::new();
-    let answer = submit_and_follow(ctx, Follow { wait, ..Follow::default() }, submit, |status| {
+    let answer = follow_with_ticket(ctx, Follow { wait, ..Follow::default() }, &ticket, &mut |status| {
         machines = awaited_machines(status);
         read_muster_upgrade(status, release)
     })?;

@@ -18,7 +18,8 @@ use muster_sys::edge::http::Http;
 use serde_json::json;
 
 use super::cluster::{Cluster, await_protection};
-use super::order::{Follow, Wait, reserve_stdout, submit_and_follow};
+use super::order::ticket::{OrderedReboot, Ticket};
+use super::order::{Follow, Wait, follow_with_ticket, reserve_stdout};
 use super::remote::Remote;
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation};
@@ -71,10 +72,24 @@ pub fn reboot(ctx: &Invocation, cluster: Cluster<'_>, args: &RebootArgs) -> anyh
     if let Some(first) = ordered.first() {
         runtime.block_on(await_protection(status, api, &first.name))?;
     }
-    let submit = || ordered.iter().try_for_each(|node| set_order(&cluster, node, node.boot_id.as_deref()));
+    ordered.iter().try_for_each(|node| set_order(&cluster, node, node.boot_id.as_deref()))?;
+    follow_reboots(ctx, &cluster, ordered.into_iter().map(describe_order).collect(), args.wait)
+}
+
+fn describe_order(node: NodeInfo) -> OrderedReboot {
+    OrderedReboot { name: node.name, boot_id: node.boot_id }
+}
+
+pub fn follow_reboots(
+    ctx: &Invocation,
+    Cluster { api, runtime, .. }: &Cluster<'_>,
+    ordered: Vec<OrderedReboot>,
+    wait: Wait,
+) -> anyhow::Result<u8> {
+    let ticket = Ticket::Reboot(ordered.clone());
     let mut current_nodes = None;
     let mut next_list_at = Instant::ZERO;
-    let answer = submit_and_follow(ctx, Follow { wait: args.wait, ..Follow::default() }, submit, |status| {
+    let answer = follow_with_ticket(ctx, Follow { wait, ..Follow::default() }, &ticket, &mut |status| {
         if clock::now() >= next_list_at {
             current_nodes = runtime.block_on(api.nodes_as_written(ALL_NODES)).ok();
             next_list_at = clock::now() + NODE_LIST_INTERVAL;
@@ -83,7 +98,7 @@ pub fn reboot(ctx: &Invocation, cluster: Cluster<'_>, args: &RebootArgs) -> anyh
     })?;
 
     Ok(answer.conclude(
-        &format!("Done: {} rebooted.", join_names(&ordered)),
+        &format!("Done: {} rebooted.", listed(&Vec::from_iter(ordered.iter().map(|node| &*node.name)))),
         "To see the progress: muster status. To stop: muster reboot --cancel",
     ))
 }
@@ -135,7 +150,8 @@ fn announce(ctx: &Invocation, status: &Status, ordered: &[NodeInfo]) {
             join_names(ordered)
         ),
     }
-    if ctx.remote.is_none() && ordered.iter().any(|node| node.name == status.node.name) {
+    let runs_here = ctx.remote.is_none() && !Ticket::is_enabled();
+    if runs_here && ordered.iter().any(|node| node.name == status.node.name) {
         paragraph!("The reboot of this machine ends this command, and nothing else.");
     }
     if let Some(pause) = status.paused() {
@@ -144,10 +160,9 @@ fn announce(ctx: &Invocation, status: &Status, ordered: &[NodeInfo]) {
     }
 }
 
-/// The progress of the reboots. `ordered` has the Nodes from before the order, and `nodes` the current list, if
-/// readable.
-fn build_receipt(status: &Status, ordered: &[NodeInfo], nodes: Option<&[NodeInfo]>) -> Receipt {
-    let compare = |before: &NodeInfo| {
+/// The progress of the reboots. `nodes` is the current list, if readable.
+fn build_receipt(status: &Status, ordered: &[OrderedReboot], nodes: Option<&[NodeInfo]>) -> Receipt {
+    let compare = |before: &OrderedReboot| {
         let name = before.name.clone();
         let Some(node) = nodes.unwrap_or_default().iter().find(|node| node.name == name) else {
             return RebootNode { name, ..RebootNode::default() };
@@ -210,9 +225,12 @@ mod tests {
     fn a_reboot_is_done_when_the_machine_has_booted_and_takes_pods_again() {
         let code = |now: Option<NodeInfo>| {
             let nodes = now.map(|node| [node]);
-            let state =
-                build_receipt(&cluster(), &[node(2, "old", &[])], nodes.as_ref().map(|nodes| &nodes[..]))
-                    .state;
+            let state = build_receipt(
+                &cluster(),
+                &[describe_order(node(2, "old", &[]))],
+                nodes.as_ref().map(|nodes| &nodes[..]),
+            )
+            .state;
             state.is_final().then_some(if state == State::Done { DONE } else { FAILED })
         };
         assert_eq!(code(None), None);

@@ -27,7 +27,8 @@ use serde_json::json;
 use self::revocation::Revocation;
 use super::cluster::{Cluster, await_protection};
 use super::context::required;
-use super::order::{Follow, reserve_stdout, submit_and_follow};
+use super::order::ticket::{OrderedRemoval, Ticket};
+use super::order::{Follow, follow_with_ticket, reserve_stdout};
 use super::remote::Remote;
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation};
@@ -130,10 +131,12 @@ fn remove_with_node(
         let ordered_by = if ctx.remote.is_some() { "workstation" } else { status.node.name.as_str() };
         let annotation = write_leave_order(identity, ordered_by, now_unix, args.ignore_budgets);
         let fields = json!({ "metadata": { "annotations": { LEAVE: annotation } } });
-        let submit = || Ok(runtime.block_on(api.merge_node(name, fields, Some(&node.uid)))?);
-        let code = order_remote_leave(ctx, &request, target, submit)?;
+        runtime.block_on(api.merge_node(name, fields, Some(&node.uid)))?;
+        eprintln!("If you stop watching, run this command again to delete the Node.");
+        let ordered =
+            OrderedRemoval { request: request.clone(), target: target.clone(), node_uid: node.uid.clone() };
+        let code = follow_remote_leave(ctx, &ordered)?;
         if code != DONE {
-            paragraph!("{name} stays revoked. To take that back: muster remove {name} --cancel");
             return Ok(code);
         }
     }
@@ -143,6 +146,34 @@ fn remove_with_node(
     if removal != Removal::DeleteSilentNode {
         println!("To remove Muster and k3s from it, on {name}: muster uninstall");
     }
+    conclude(ctx, cluster, revocation, &request)
+}
+
+/// Finishes a removal whose machine has been told to leave.
+pub fn resume(ctx: &Invocation, cluster: &Cluster<'_>, ordered: &OrderedRemoval) -> anyhow::Result<u8> {
+    let code = follow_remote_leave(ctx, ordered)?;
+    if code != DONE {
+        return Ok(code);
+    }
+    let name = &ordered.target.name;
+    match cluster.runtime.block_on(cluster.api.node(name)) {
+        Known::Yes(node) if node.uid == ordered.node_uid => {
+            delete_remaining_node(cluster, &node, &Removal::DeleteNode)?;
+        }
+        Known::Yes(_) | Known::Absent => {}
+        Known::Unknown(unread) => bail!("{unread}. To delete the Node, run this command again"),
+    }
+
+    println!("{name} is out of the cluster.");
+    conclude(ctx, cluster, &Revocation::find(cluster, name, Some(&ordered.target)), &ordered.request)
+}
+
+fn conclude(
+    ctx: &Invocation,
+    cluster: &Cluster<'_>,
+    revocation: &Revocation,
+    request: &LeaveRequest,
+) -> anyhow::Result<u8> {
     revocation.confirm(ctx, cluster);
     revocation.print_next_steps();
     ctx.print(&Receipt::new(request.id(), State::Done), String::new)?;
@@ -202,10 +233,7 @@ fn remove_without_node(
     revocation: &Revocation,
 ) -> anyhow::Result<u8> {
     revocation.record(cluster)?;
-    revocation.confirm(ctx, cluster);
-    revocation.print_next_steps();
-    ctx.print(&Receipt::new(LeaveRequest::default().id(), State::Done), String::new)?;
-    Ok(DONE)
+    conclude(ctx, cluster, revocation, &LeaveRequest::default())
 }
 
 /// `Admitted` proves that the safety checks passed. The UID protects a new Node of the same name.
@@ -214,21 +242,19 @@ async fn delete_node(api: &KubeApi<'_>, node: &NodeInfo, _: Admitted<to::DeleteN
     Ok(())
 }
 
-/// Tells the machine to leave, and waits. Prints the receipt only on failure, because on success the
-/// caller still has to delete the Node.
-fn order_remote_leave(
-    ctx: &Invocation,
-    request: &LeaveRequest,
-    target: &StatusPeer,
-    submit: impl FnOnce() -> anyhow::Result<()>,
-) -> anyhow::Result<u8> {
-    eprintln!("If you stop watching, run this command again to delete the Node.");
+/// Waits until the machine has left. Prints the receipt only on failure, because on success the caller still has to
+/// delete the Node.
+fn follow_remote_leave(ctx: &Invocation, ordered: &OrderedRemoval) -> anyhow::Result<u8> {
+    let OrderedRemoval { request, target, .. } = ordered;
     let mut order = LeaveOrder::new(request);
-    let follow = Follow { prints_receipt: false, ..Follow::default() };
+    let expects_api_back = !ctx.remote.as_ref().is_some_and(|remote| remote.is_at(target.address));
+    let follow = Follow { prints_receipt: false, expects_api_back, ..Follow::default() };
 
-    let answer = submit_and_follow(ctx, follow, submit, |status| order.read_remotely(status, target))?;
+    let ticket = Ticket::Remove(Box::new(ordered.clone()));
+    let answer = follow_with_ticket(ctx, follow, &ticket, &mut |status| order.read_remotely(status, target))?;
     if !answer.is_done() {
         ctx.print(&answer.receipt, String::new)?;
+        paragraph!("{0} stays revoked. To take that back: muster remove {0} --cancel", target.name);
     }
     Ok(answer.code)
 }

@@ -3,18 +3,20 @@
 
 #[cfg(test)]
 mod tests;
+pub mod ticket;
 
 use std::time::Duration;
 
 use anyhow::ensure;
 use muster_core::order::{Blocker, Cause, OrderId, Receipt, State};
 use muster_core::status::{Status, parked_status};
-use muster_core::types::Instant;
+use muster_core::types::{Instant, format_duration};
 use muster_sys::edge::clock;
 
+use self::ticket::Ticket;
 use super::status::{self, explain};
-use super::terminal::follow::POLL_INTERVAL;
 pub use super::terminal::follow::{Display, Wait};
+use super::terminal::follow::{POLL_INTERVAL, REBOOT_TIMEOUT};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, PARKED, WAITING, output, print_json, runtime};
 
@@ -38,6 +40,8 @@ pub struct Follow {
     pub is_unattended: bool,
     /// Whether the last receipt is the command's JSON output.
     pub prints_receipt: bool,
+    /// Whether the API of `--kubeconfig` is expected back if it stops answering.
+    pub expects_api_back: bool,
 }
 
 impl Default for Follow {
@@ -48,6 +52,7 @@ impl Default for Follow {
             settle_time: Duration::ZERO,
             is_unattended: false,
             prints_receipt: true,
+            expects_api_back: true,
         }
     }
 }
@@ -90,6 +95,19 @@ pub fn submit_and_follow(
     follow_order(ctx, follow, &mut read_receipt)
 }
 
+/// Like [`follow_order`]. With `--ssh`, the command continues from `ticket` if this machine reboots meanwhile.
+pub fn follow_with_ticket(
+    ctx: &Invocation,
+    follow: Follow,
+    ticket: &Ticket,
+    read_receipt: &mut dyn FnMut(&Status) -> Receipt,
+) -> anyhow::Result<Answer> {
+    if follow.wait.is_wanted() {
+        ticket.hand_out(ctx);
+    }
+    follow_order(ctx, follow, read_receipt)
+}
+
 /// The second half of [`submit_and_follow`], for work that has begun already.
 pub fn follow_order(
     ctx: &Invocation,
@@ -102,7 +120,8 @@ pub fn follow_order(
 
     let answer = if follow.wait.is_wanted() {
         let mut poll = || read_current_status(ctx).map(|status| read_receipt(&status));
-        Watcher::new(follow, id, Display::new()).watch(&mut poll)?
+        let outlasts_reboot = ctx.remote.is_some() && follow.expects_api_back;
+        Watcher { outlasts_reboot, ..Watcher::new(follow, id, Display::new()) }.watch(&mut poll)?
     } else {
         Answer { code: DONE, receipt: unanswered_receipt(id) }
     };
@@ -134,6 +153,8 @@ pub struct Watcher {
     timer: ExitTimer,
     began: Instant,
     last_heard: Instant,
+    /// Whether the receipts come from another machine, which may be rebooting.
+    outlasts_reboot: bool,
 }
 
 impl Watcher {
@@ -145,6 +166,7 @@ impl Watcher {
             timer: ExitTimer::default(),
             began: clock::now(),
             last_heard: clock::now(),
+            outlasts_reboot: false,
         }
     }
 
@@ -154,7 +176,7 @@ impl Watcher {
     ) -> anyhow::Result<Answer> {
         let runtime = runtime()?;
         loop {
-            if let Some(answer) = self.take_receipt(read_receipt())? {
+            if let Some(answer) = self.take_receipt(read_receipt(), clock::now())? {
                 return Ok(answer);
             }
             runtime.block_on(async { tokio::time::sleep(POLL_INTERVAL).await });
@@ -169,7 +191,7 @@ impl Watcher {
     ) -> anyhow::Result<Answer> {
         loop {
             let reading = read_state().await.map(|state| Receipt::new(self.receipt.id.clone(), state));
-            if let Some(answer) = self.take_receipt(reading)? {
+            if let Some(answer) = self.take_receipt(reading, clock::now())? {
                 return Ok(answer);
             }
             tokio::time::sleep(2 * POLL_INTERVAL).await;
@@ -177,15 +199,31 @@ impl Watcher {
     }
 
     /// Shows one reading, and returns the answer if the command should end now.
-    fn take_receipt(&mut self, reading: anyhow::Result<Receipt>) -> anyhow::Result<Option<Answer>> {
+    fn take_receipt(
+        &mut self,
+        reading: anyhow::Result<Receipt>,
+        now: Instant,
+    ) -> anyhow::Result<Option<Answer>> {
         let follow = self.follow;
-        let now = clock::now();
         let elapsed = now - self.began;
+        let mut silence_note = None;
         let mut code = match reading {
             Ok(reading) => {
                 self.receipt = reading;
                 self.last_heard = now;
                 self.timer.update(follow, &self.receipt.state, now)
+            }
+            Err(cause) if self.outlasts_reboot => {
+                let limit = format_duration(REBOOT_TIMEOUT.as_secs());
+                if now > self.last_heard + REBOOT_TIMEOUT {
+                    return Err(
+                        cause.context(format!("the result is unknown, after {limit} without a status"))
+                    );
+                }
+                silence_note = (now > self.last_heard + DELIVERY_PERIOD).then(|| {
+                    format!("Waiting up to {limit} for the API, whose server may be rebooting: {cause}")
+                });
+                None
             }
             Err(cause) if !follow.is_unattended && now > self.last_heard + SILENCE_LIMIT => {
                 return Err(cause.context("Muster has reported nothing for a minute"));
@@ -199,7 +237,8 @@ impl Watcher {
 
         let is_worth_showing =
             |blocker: &&Blocker| blocker.cause != Cause::Undelivered || elapsed >= DELIVERY_PERIOD;
-        let note = self.receipt.state.blocker().filter(is_worth_showing).map(describe);
+        let note =
+            silence_note.or_else(|| self.receipt.state.blocker().filter(is_worth_showing).map(describe));
         self.display.show(&self.receipt.steps, note.as_deref(), elapsed, code);
 
         Ok(code.map(|code| Answer { code, receipt: self.receipt.clone() }))

@@ -33,3 +33,17 @@ fn each_state_has_its_exit_code() {
     assert_eq!(exit(needs_person(Cause::Parked)), Some((15, PARKED)));
     assert_eq!(exit(State::Waiting(Blocker::new(Cause::Turn, "soon"))), None);
 }
+
+#[test]
+fn a_command_with_a_kubeconfig_waits_for_a_server_that_reboots_but_not_forever() {
+    let id = OrderId::new(muster_core::order::OrderKind::Reboot, "node1");
+    let mut watcher =
+        Watcher { outlasts_reboot: true, ..Watcher::new(Follow::default(), id.clone(), Display::Hidden) };
+    let back_at = watcher.last_heard + REBOOT_TIMEOUT;
+    let refused = || Err(anyhow::anyhow!("nothing listens"));
+
+    assert!(watcher.take_receipt(refused(), back_at).unwrap().is_none());
+    let answer = watcher.take_receipt(Ok(Receipt::new(id, State::Done)), back_at).unwrap();
+    assert_eq!(answer.unwrap().code, DONE);
+    assert!(watcher.take_receipt(refused(), back_at + REBOOT_TIMEOUT + POLL_INTERVAL).is_err());
+}

@@ -140,6 +140,12 @@ impl Remote {
         &self.config.server
     }
 
+    /// Whether the kubeconfig points to this machine's own address.
+    pub(super) fn is_at(&self, address: std::net::IpAddr) -> bool {
+        let host = self.config.server.trim_start_matches("https://").parse::<std::net::SocketAddr>();
+        host.is_ok_and(|host| host.ip() == address)
+    }
+
     pub fn api<'a>(&self, http: &'a Http) -> KubeApi<'a> {
         let authorities = self.config.server_ca.clone().into_bytes();
         let trust = match self.config.server_name.clone() {

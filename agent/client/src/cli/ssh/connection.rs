@@ -26,6 +26,7 @@ pub(super) struct Hop {
 }
 
 pub(super) struct Connection {
+    pub(super) hop: Option<Hop>,
     pub(super) ssh: Ssh,
     pub(super) input: ChildStdin,
     pub(super) output: BufReader<ChildStdout>,
@@ -48,9 +49,19 @@ impl Drop for Ssh {
 }
 
 impl Connection {
-    #[expect(clippy::disallowed_methods, reason = "it runs for as long as the user's command")]
     pub(super) fn open(destination: &str, hop: Option<Hop>) -> anyhow::Result<Self> {
+        Self::open_with(destination, hop, &[])
+    }
+
+    /// Like `open`, for a machine that may be rebooting: ssh gives up soon, and prints no error.
+    pub(super) fn reopen(destination: &str, hop: Option<Hop>) -> anyhow::Result<Self> {
+        Self::open_with(destination, hop, &["-o", "ConnectTimeout=10", "-o", "LogLevel=QUIET"])
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "it runs for as long as the user's command")]
+    fn open_with(destination: &str, hop: Option<Hop>, options: &[&str]) -> anyhow::Result<Self> {
         let mut command = Command::new("ssh");
+        command.args(options);
         command.args(list_options(destination, hop)).args(["--", destination, START_RELAY]);
         let started = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut ssh = Ssh(started.context("cannot start ssh. Install OpenSSH's client")?);
@@ -58,7 +69,7 @@ impl Connection {
         let (input, output) = ssh.0.stdin.take().zip(ssh.0.stdout.take()).context("ssh has no streams")?;
         let mut output = BufReader::new(output);
         let Greeting::Missing { last_line } = await_greeting(&mut output)? else {
-            return Ok(Self { ssh, input, output });
+            return Ok(Self { hop, ssh, input, output });
         };
 
         let last_line_note =

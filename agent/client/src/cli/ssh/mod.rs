@@ -4,11 +4,11 @@
 
 mod connection;
 pub mod files;
+mod follow;
 pub mod protocol;
 mod variable;
 
 use std::ffi::OsString;
-use std::io::{self, BufRead, Write};
 use std::net::IpAddr;
 use std::path::Path;
 use std::process::ExitCode;
@@ -16,11 +16,12 @@ use std::process::ExitCode;
 use anyhow::{Context, bail, ensure};
 use muster_config::Env;
 
-use self::connection::{Connection, Hop, SSH_FAILED};
+use self::connection::{Connection, Hop};
+use self::follow::{Started, convert_code, follow};
 use self::protocol::{Reply, Request, receive, send};
 use self::variable::Decision;
 use super::terminal::{Terminal, screen};
-use super::{FAILED, USAGE, exit_code, output};
+use super::{USAGE, exit_code, output};
 
 const FLAG: &str = "--ssh";
 /// The prefix of a support archive's default name, the only file name that a machine may choose on the
@@ -63,6 +64,8 @@ pub fn run_if_asked(default_destination: Option<&str>) -> Option<ExitCode> {
         prefers_json,
         was_passed_on: false,
         is_default: default_destination.is_some(),
+        takes_tickets: true,
+        resume: None,
     };
     let code = Connection::open(&request.destination, None).and_then(|connection| run(connection, request));
     // Only the machine parses the command, so assume here that it changes something.
@@ -125,11 +128,11 @@ fn run(mut connection: Connection, request: Request) -> anyhow::Result<u8> {
                 files::send_input(&mut connection.input, Path::new(&typed), is_description)
                     .context("nothing was changed")?;
             }
-            Reply::Start { only_shows, prints_secret } => {
+            Reply::Start { only_shows, prints_secret, has_tickets } => {
                 if prints_secret {
                     output::hide_from_other_users();
                 }
-                return follow(connection, &request, only_shows);
+                return follow(connection, request, Started { is_read_only: only_shows, has_tickets });
             }
             Reply::StartForResult { to } if is_wanted_result(&request.arguments, &to) => {
                 let saves_backup = request.arguments.windows(2).any(|pair| pair == ["backup", "save"]);
@@ -173,57 +176,6 @@ fn is_wanted_result(arguments: &[String], to: &str) -> bool {
         || arguments.contains(&format!("--to={to}"));
     let is_support_archive = to.starts_with(SUPPORT_ARCHIVE) && !to.contains(['/', '\\', ':']);
     is_typed || is_support_archive
-}
-
-/// Shows the output of a command that has started, and gives it the user's answers.
-fn follow(connection: Connection, request: &Request, is_read_only: bool) -> anyhow::Result<u8> {
-    let Connection { mut ssh, mut input, mut output } = connection;
-    // Forward standard input only from a terminal, because only a person is prompted. A script's input stays
-    // unread.
-    if request.terminal.stdin {
-        std::thread::spawn(move || copy_promptly(&mut io::stdin().lock(), &mut input));
-    } else {
-        drop(input);
-    }
-
-    match copy_promptly(&mut output, &mut io::stdout()) {
-        Ok(()) => convert_code(ssh.wait()?, request, is_read_only),
-        Err(error) if is_read_only && error.kind() == io::ErrorKind::BrokenPipe => Ok(FAILED),
-        Err(error) if is_read_only => bail!("cannot write the output: {error}"),
-        Err(error) => {
-            // Let a change run to its end, although its output is lost.
-            io::copy(&mut output, &mut io::sink())?;
-            ssh.wait()?;
-            bail!("cannot write the output: {error}. The command has run to its end")
-        }
-    }
-}
-
-/// Copies a stream and flushes every chunk, because a prompt does not end in a newline.
-fn copy_promptly(from: &mut impl BufRead, to: &mut impl Write) -> io::Result<()> {
-    loop {
-        let bytes = from.fill_buf()?;
-        let length = bytes.len();
-        if length == 0 {
-            return Ok(());
-        }
-
-        to.write_all(bytes)?;
-        to.flush()?;
-        from.consume(length);
-    }
-}
-
-/// Turns ssh's exit code into the command's, or into an error if the connection was lost.
-fn convert_code(code: i32, request: &Request, is_read_only: bool) -> anyhow::Result<u8> {
-    let destination = &request.destination;
-    match u8::try_from(code) {
-        Ok(command_code) if code != SSH_FAILED => Ok(command_code),
-        _ if is_read_only => bail!("the connection to {destination} was lost"),
-        _ => bail!(
-            "the connection to {destination} was lost. A change that has begun continues there. To see it: muster status --ssh {destination}"
-        ),
-    }
 }
 
 #[cfg(test)]

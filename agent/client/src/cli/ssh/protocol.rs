@@ -9,6 +9,7 @@
 //!              or StartForResult, an Entry and its bytes for each part of the result, and End
 //! ```
 //!
+//! The output after `Start` may contain tickets, with which a later `Request` continues the command.
 //! Standard error and the exit code are those of ssh.
 
 use std::collections::BTreeMap;
@@ -23,8 +24,10 @@ use crate::cli::terminal::Terminal;
 
 /// The machine's first line. The number is the protocol version.
 pub const GREETING: &str = "muster relay 1";
-/// The longest message. It has room for the JSON-escaped files that accompany a settings file.
-const MAX_LINE_BYTES: u64 = 16 << 20;
+/// The longest message. It has room for a ticket with the cluster's settings and their files.
+const MAX_LINE_BYTES: u64 = 32 << 20;
+/// Precedes a ticket in a command's output, which contains no control characters of this kind.
+pub(super) const TICKET_MARK: u8 = 0;
 
 #[derive(Serialize, Deserialize)]
 pub struct Request {
@@ -39,6 +42,20 @@ pub struct Request {
     /// Whether `destination` is the default from the environment variable `MUSTER_SSH`.
     #[serde(default)]
     pub is_default: bool,
+    #[serde(default)]
+    pub takes_tickets: bool,
+    /// With this, `arguments` is empty, so that a Muster that ignores it cannot run the command a second time.
+    #[serde(default)]
+    pub resume: Option<Resume>,
+}
+
+/// Continues a command whose connection was lost.
+#[derive(Serialize, Deserialize)]
+pub struct Resume {
+    /// The command line, of which only the global options count.
+    pub arguments: Vec<String>,
+    /// The workstation does not look into it, because its Muster may be another version.
+    pub ticket: serde_json::Value,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -57,6 +74,9 @@ pub enum Reply {
         /// Whether the command is read-only.
         only_shows: bool,
         prints_secret: bool,
+        /// Whether the output may contain tickets.
+        #[serde(default)]
+        has_tickets: bool,
     },
     /// The command's result is a file or directory, which the workstation saves as `to`.
     StartForResult {
@@ -86,6 +106,11 @@ pub struct Upload {
 pub fn send(stream: &mut impl Write, message: &impl Serialize) -> anyhow::Result<()> {
     writeln!(stream, "{}", serde_json::to_string(message)?)?;
     Ok(stream.flush()?)
+}
+
+pub fn send_ticket(stream: &mut impl Write, ticket: &impl Serialize) -> anyhow::Result<()> {
+    stream.write_all(&[TICKET_MARK])?;
+    send(stream, ticket)
 }
 
 pub fn receive<T: DeserializeOwned>(stream: &mut impl BufRead) -> anyhow::Result<T> {

@@ -13,6 +13,8 @@ use crate::cli::terminal::Terminal;
 use crate::cli::{FAILED, PARKED};
 
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a command waits for the machine that it talks to. A physical server may take many minutes to reboot.
+pub const REBOOT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const MAX_SHOWN_STEPS: usize = 12;
 const INDENT: &str = "    ";
 

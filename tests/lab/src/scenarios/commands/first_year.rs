@@ -31,6 +31,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         survive_outages,
     )
     .long(),
+    Scenario::new(
+        "first-year-reboots",
+        "muster reboot --wait outlasts the server that it talks to, with --ssh and --kubeconfig; none reboots twice",
+        outlast_reboots,
+    )
+    .long(),
 ];
 
 const REGISTRIES: &str = "mirrors: {docker.io: {endpoint: ['https://mirror.example.org']}}\n";
@@ -225,4 +231,61 @@ fn survive_outages(ctx: &mut Context) -> Result<()> {
     expect_output(ctx, &user, &recover, &["What is lost", "Nothing was done", "code 1"])?;
     expect(ctx, &user, &format!("{recover} --survivor {} --yes --wait", survivor.name), "Done")?;
     user.wait_for(ctx, &format!("{KUBECTL} get configmap precious -o json"), "\"uid\"").map(drop)
+}
+
+fn outlast_reboots(ctx: &mut Context) -> Result<()> {
+    /// Longer than a command waits for a Muster that only restarts.
+    const SLOW_BOOT_SECONDS: u64 = 70;
+    let lab = ctx.cluster().servers(3).agents(1).default_waits().without_muster().off()?;
+    let [server, _, _, desk] = &lab.hosts[..] else { bail!("four hosts") };
+    let machines = &lab.hosts[..3];
+    let mut mirror = Mirror::open(ctx, &lab)?;
+    let (user, _monitor) = prepare(ctx, &lab, &mut mirror, "")?;
+    lab.start(machines)?;
+    ctx.formed(&lab, machines, 3, 240)?;
+    user.run(
+        ctx,
+        &format!(
+            "muster kubeconfig --server https://{}:6443 --token-file token > one.yaml",
+            server.address()
+        ),
+    )?;
+    user.wait_for(ctx, "muster health --all --kubeconfig one.yaml", "Nothing is wrong")?;
+    for host in machines {
+        host.write("/root/boots", "")?;
+        host.write("/etc/tmpfiles.d/boots.conf", "w+! /root/boots - - - - x\n")?;
+    }
+    let count_boots = || {
+        Vec::from_iter(machines.iter().map(|host| host.read("/root/boots").map_or(0, |marks| marks.len())))
+    };
+    let limit = ctx.limit(600);
+    let reboot = |command: &str| {
+        let line = format!("{command} --yes --wait --output json");
+        let done = desk.inside(&["runuser", "--login", "user", "--command", &line], limit)?;
+        let receipt: serde_json::Value = serde_json::from_str(&done.stdout).unwrap_or_default();
+        ensure!(
+            done.success() && receipt["state"] == "done",
+            "{line}: {}\n{}{}",
+            done.status,
+            done.stdout,
+            done.stderr
+        );
+        anyhow::Ok(done.stderr)
+    };
+
+    ctx.fact("through_ssh", reboot(&format!("{} reboot --all", through(server)))?);
+    ensure!(count_boots() == [1, 1, 1], "the machines have booted {:?} times", count_boots());
+
+    user.wait_for(ctx, "muster health --all --kubeconfig one.yaml", "Nothing is wrong")?;
+    server.stay_off_after_reboot()?;
+    let said = std::thread::scope(|scope| {
+        let command = scope.spawn(|| reboot(&format!("muster reboot {} --kubeconfig one.yaml", server.name)));
+        ctx.until("the server goes down", 120, || Ok(server.running().is_none().then_some(())))?;
+        ctx.throughout(SLOW_BOOT_SECONDS, || Ok(()))?;
+        server.start()?;
+        command.join().unwrap_or_else(|_| Err(anyhow::anyhow!("the command's thread has panicked")))
+    })?;
+    ctx.fact("through_kubeconfig", said);
+    ensure!(count_boots() == [2, 1, 1], "the machines have booted {:?} times", count_boots());
+    Ok(())
 }
