@@ -15,7 +15,7 @@ use muster_core::feature::View;
 use muster_core::ledger::Record;
 use muster_core::types::{Known, MusterProgress, MusterRelease, MusterStage, Sha256, chain};
 use muster_k3s::release::Arch;
-use muster_k3s::{PACKAGED_MUSTER, is_read_only, program};
+use muster_k3s::{PACKAGED_MUSTER, is_mounted_read_only, program};
 use muster_policies::muster_upgrade::{Installed, MusterStep, MusterUpgrade, progress_after_fetch};
 use muster_sys::edge::fs;
 use muster_sys::edge::http::serve::Body;
@@ -181,7 +181,7 @@ fn classify_installation(release: &MusterRelease) -> Installed {
         None => Installed::OtherArchitecture,
         Some(sum) if read_if_sum_matches(&running, sum).is_some() => Installed::Already,
         _ if running == Path::new(PACKAGED_MUSTER) => Installed::ByPackage,
-        _ if is_read_only(&running) => Installed::ReadOnly,
+        _ if is_mounted_read_only(&running) => Installed::ReadOnly,
         _ if running != program("muster") => Installed::ByHand,
         _ => Installed::ByUp,
     }

@@ -299,6 +299,7 @@ mod tests {
         let measured = MachineMeasurements::GOOD;
         facts.examined = Some(SlowCheckResults {
             measured: Known::Yes(measured),
+            write_failure: None,
             disk_free_mib: Known::Yes(20_000),
             largest: vec![],
             clock: Known::Yes(ClockSync { synchronised: true, offset_micros: 12 }),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use muster_core::profile::Blocks;
 use muster_core::types::{Known, Why, try_known};
+use muster_k3s::data::writes::find_write_failure;
 use muster_sys::edge::net::path::{self, PathMtu};
 use muster_sys::edge::{clock, fs};
 use tokio::net::{TcpStream, lookup_host};
@@ -75,6 +76,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub fn examine(data_dir: &Path) -> SlowCheckResults {
     SlowCheckResults {
         measured: measure(data_dir),
+        write_failure: find_write_failure(data_dir).map(|error| error.to_string()),
         disk_free_mib: disk_free(data_dir),
         largest: Vec::new(),
         clock: Known::of_result("the discipline of the clock", clock::read_sync_state()),

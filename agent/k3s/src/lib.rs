@@ -81,19 +81,20 @@ const BIN_DIRS: [&str; 2] = ["/usr/local/bin", "/opt/bin"];
 /// Where a program of this name is, or will be installed.
 pub fn program(name: &str) -> PathBuf {
     let [usual, fallback] = BIN_DIRS.map(|directory| fs::on_host(directory).join(name));
-    let needs_fallback = fs::known_metadata(&usual).is_absent() && is_read_only(&fs::on_host(BIN_DIRS[0]));
+    let needs_fallback = fs::known_metadata(&usual).is_absent() && is_mounted_read_only(&fs::on_host(BIN_DIRS[0]));
     if needs_fallback { fallback } else { usual }
 }
 
-/// Whether the file system of a directory, or of the place where it would be made, is read-only.
-pub fn is_read_only(directory: &Path) -> bool {
+/// Whether the file system of a directory, or of the place where it would be made, is mounted read-only, as on an
+/// immutable system. To learn whether a disk works, use [`data::writes`].
+pub fn is_mounted_read_only(directory: &Path) -> bool {
     let existing = directory.ancestors().find(|path| !fs::known_metadata(path).is_absent());
     existing.is_some_and(|path| statvfs(path).is_ok_and(|system| system.flags().contains(FsFlags::ST_RDONLY)))
 }
 
 /// The directory of programs on a system whose usual one is read-only.
 pub fn fallback_bin_dir() -> Option<&'static str> {
-    is_read_only(Path::new(BIN_DIRS[0])).then_some(BIN_DIRS[1])
+    is_mounted_read_only(Path::new(BIN_DIRS[0])).then_some(BIN_DIRS[1])
 }
 
 /// Where Muster's package puts its binary.

@@ -164,7 +164,7 @@ fn install_binary(verbose: bool) -> anyhow::Result<()> {
 /// execute it, because the service `muster-checks` does not run as root.
 fn make_runnable(program: &Path) -> anyhow::Result<()> {
     let mode = fs::known_metadata(program).required("the binary is gone")?.mode();
-    if mode & 0o777 != 0o755 && !muster_k3s::is_read_only(program) {
+    if mode & 0o777 != 0o755 && !muster_k3s::is_mounted_read_only(program) {
         fs::set_mode(program, 0o755)?;
     }
     runtime()?.block_on(RunBinary.relabel(program));

@@ -311,7 +311,7 @@ fn newest_backup(seen: &Observed) -> Option<String> {
 pub(super) fn warn_of_failing_disk(seen: &Observed) -> Option<Why> {
     let damage = &seen.k3s.damage;
     let sign = if damage.is_read_only {
-        "the file system of k3s's data is read-only".to_owned()
+        "the file system of k3s's data refuses writes".to_owned()
     } else if damage.times_damaged >= 2 {
         format!("k3s's files were damaged {} times within a week", damage.times_damaged)
     } else {

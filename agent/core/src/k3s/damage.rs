@@ -30,7 +30,7 @@ pub struct DamageSeen {
     pub times_damaged: usize,
     /// How often this machine was repaired in the last week, also counting hangs and replacements.
     pub times_repaired: usize,
-    /// Whether the file system of k3s's data is read-only.
+    /// Whether the file system of k3s's data has refused a test write, whatever its mount's flags say.
     pub is_read_only: bool,
     /// Whether a repair waits for the pods to stop, or cleans up after them.
     pub is_stopping_pods: bool,

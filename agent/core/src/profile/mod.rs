@@ -210,6 +210,8 @@ pub enum Check {
     FastFailover,
     /// No pod that can run on a worker has an administrator's rights.
     WorkerRights,
+    /// A disk that takes writes.
+    DiskWritable,
     /// Disk latency within its limit.
     DiskLatency,
     /// Not much data that was moved aside.
@@ -398,6 +400,7 @@ impl Check {
             Check::OddServers => {
                 "doctor: the voters that a running Muster knows; else `servers`, `founders`".into()
             }
+            Check::DiskWritable => "doctor: a test write below `k3s.data-dir`".into(),
             Check::DiskLatency => "doctor, service: see below; `host.max-fsync-ms`".into(),
             Check::Discarded => "doctor: `k3s-discarded-*` beside `k3s.data-dir`, and the like in it".into(),
             Check::DiskFree => {

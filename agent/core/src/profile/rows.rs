@@ -484,6 +484,13 @@ pub const ROWS: &[Row] = &[
         K3s,
         "an even number of etcd members survives no more failures than one member fewer",
     ),
+    needed(
+        "disk.writable",
+        check(DiskWritable),
+        K3s,
+        Server,
+        "after an error, a file system may refuse all writes although it is still mounted `rw`",
+    ),
     recommended(
         "disk.latency",
         check(DiskLatency),

@@ -12,6 +12,7 @@
 //! | hazards of the host | `host/probes.rs` | on a member | 10 min; 60 s while it has one | |
 //! | clock, disk | `host/probes.rs` | after the machine was measured | up to 10 min | |
 //! | k3s's files | `k3s/repair.rs` | with a role | 1 s to 2 min; a day while k3s is Ready | |
+//! | a write to k3s's disk | `k3s/write_test.rs` | unless that disk is still to be mounted | 20 s | |
 //! | path MTU | `host/path_mtu.rs` | after the machine was measured | 1 h | |
 //! | answers to the group | `group.rs` | with a cloud | 10 s | |
 //! | check of new settings | `settings_check.rs` | on a new spare with an external database, or with settings that no server has | once; 15 s while it fails or has no result | |

@@ -16,6 +16,9 @@ use super::super::MachineMeasurements;
 pub struct SlowCheckResults {
     /// Disk latency, memory, processors.
     pub measured: Known<MachineMeasurements>,
+    /// The error with which the file system of k3s's data has refused a write.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub write_failure: Option<String>,
     /// Free space in k3s's data directory, in MiB.
     pub disk_free_mib: Known<u64>,
     /// The largest directories in k3s's data directory, with their sizes. Empty unless space is short.
@@ -123,6 +126,7 @@ mod tests {
     fn results() -> SlowCheckResults {
         SlowCheckResults {
             measured: Known::Yes(GOOD),
+            write_failure: None,
             disk_free_mib: Known::Yes(20_000),
             largest: vec![],
             clock: Known::Yes(ClockSync { synchronised: true, offset_micros: 300 }),

@@ -98,7 +98,8 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostRequirements) 
             let judged = machine::judge_hardware_address(live?, wanted);
             unless_duplicate(judged, Rule::HardwareAddressShared, wanted)
         }
-        Check::DiskLatency
+        Check::DiskWritable
+        | Check::DiskLatency
         | Check::DiskFree
         | Check::TimeSync
         | Check::TimeOffset

@@ -58,6 +58,12 @@ pub(super) fn judge(
 ) -> Option<RowResult> {
     let limits = &wanted.limits;
     Some(match check {
+        Check::DiskWritable => RowResult::missing(
+            format!("the file system of k3s's data refuses writes: {}", seen.write_failure.as_ref()?),
+            "this disk may be failing: check it and the power supply (dmesg), and replace what fails",
+        ),
+        // The row above has the reason why nothing could be measured.
+        Check::DiskLatency if seen.write_failure.is_some() => return None,
         Check::DiskLatency => {
             check_limit(&seen.measured, |disk| latency(disk.fdatasync_p99_micros, disk.writes, limits))
         }

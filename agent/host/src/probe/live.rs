@@ -250,7 +250,7 @@ fn fallback_bin_dir(tree: &Tree) -> Known<(String, bool)> {
         return Known::Absent;
     }
     let Some(directory) = muster_k3s::fallback_bin_dir() else { return Known::Absent };
-    Known::Yes((directory.to_owned(), !muster_k3s::is_read_only(Path::new(directory))))
+    Known::Yes((directory.to_owned(), !muster_k3s::is_mounted_read_only(Path::new(directory))))
 }
 
 /// The mounts below `/proc`, both of process 1 and of this process. Process 1's are included because systemd gives

@@ -5,3 +5,4 @@ pub mod data_mounts;
 pub mod discard;
 pub mod reset;
 pub mod unsynced;
+pub mod writes;

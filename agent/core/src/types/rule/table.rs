@@ -920,7 +920,7 @@ rules! {
             | "keeps pods off a new Node, and removes the pool's labels and taints from an existing one"
             | "correct `pool` on this machine, or create the pool";
         DiskFailing "disk-failing" Person:
-            "files on this machine were corrupted twice in a week, or its disk is read-only"
+            "files on this machine were corrupted twice in a week, or the file system of k3s's data refuses writes"
             | "does not choose it as a server"
             | "replace the disk. Then: `muster retry --forget-repairs`";
         Rejoining "rejoining" Muster:

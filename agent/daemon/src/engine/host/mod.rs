@@ -335,6 +335,7 @@ mod tests {
         let measured = MachineMeasurements::GOOD;
         let measurements = SlowCheckResults {
             measured: Known::Yes(measured),
+            write_failure: None,
             disk_free_mib: Known::Yes(20_000),
             largest: vec![],
             clock: Known::unknown("the discipline of the clock", "Operation not permitted"),

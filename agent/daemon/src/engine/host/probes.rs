@@ -241,6 +241,7 @@ mod tests {
         with_engine(async |real, _| {
             let mut measurements = SlowCheckResults {
                 measured: Known::Absent,
+                write_failure: None,
                 disk_free_mib: Known::Yes(100),
                 largest: Vec::new(),
                 clock: Known::Absent,

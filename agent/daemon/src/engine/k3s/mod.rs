@@ -10,6 +10,7 @@ mod seen;
 mod sharing;
 pub(super) mod supervisors;
 mod sync;
+mod write_test;
 #[cfg(any(test, feature = "testing"))]
 #[allow(dead_code, clippy::unwrap_used, clippy::disallowed_methods, reason = "only tests use it")]
 pub(super) mod testing;
@@ -83,6 +84,7 @@ pub struct K3s {
     file_check: tasks::Probe<repair::FileCheck>,
     /// Since when `file_check` has run, and which files it reads.
     file_check_scope: Option<(Instant, Scope)>,
+    write_test: tasks::Probe<write_test::WriteTest>,
     runtime_repair: repair::RuntimeRepair,
     /// Whether `healing.mode` is off, so that damage is reported but not repaired.
     is_healing_off: bool,
@@ -150,6 +152,7 @@ impl K3s {
             file_sync: tasks::Probe::new(wake),
             file_check: tasks::Probe::new(wake),
             file_check_scope: None,
+            write_test: tasks::Probe::new(wake),
             runtime_repair: repair::RuntimeRepair::new(&settings.run_dir, wake),
             is_healing_off: settings.healing.mode == muster_core::config::HealingMode::Off,
             shutdown_grace: muster_k3s::config::render::shutdown_grace(&settings.discovery.clouds),

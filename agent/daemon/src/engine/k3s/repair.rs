@@ -13,7 +13,7 @@ use muster_core::ledger::Record;
 use muster_core::types::{Instant, Known, Unread, chain};
 use muster_k3s::data::damage::{self, Scope};
 use muster_k3s::service::end_pods::EndPods;
-use muster_k3s::{Paths, is_read_only};
+use muster_k3s::Paths;
 use muster_sys::edge::clock;
 use muster_sys::edge::fs::state::StateFile;
 use serde::{Deserialize, Serialize};
@@ -21,6 +21,7 @@ use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
 use super::K3s;
+use super::write_test::WriteTest;
 use crate::engine::tasks::{Job, Output, Sensor};
 
 /// The delay before a second check. k3s writes most files in place, so damage counts only if both checks find it.
@@ -154,6 +155,9 @@ impl RuntimeRepair {
 impl K3s {
     /// Runs the check while this machine's k3s should work. A healthy start reads only small files.
     pub fn check_files(&mut self, now: Instant, record: &Record) {
+        // Until a late disk is mounted, the test would judge the file system below it.
+        self.write_test.run_if(self.missing_mount.is_none(), || WriteTest::new(&self.paths.data_dir));
+
         let Some(facts) = self.facts() else { return };
         let Some(role) = self.find_role_to_check(record) else {
             self.stop_file_check();
@@ -230,17 +234,11 @@ impl K3s {
         if is_left_alone { None } else { record.role().and_then(K3sRole::of) }
     }
 
-    pub(super) fn damage(&self, now: Instant, record: &Record) -> DamageSeen {
-        // A removed server has no role until it joins again, but it has moved (`discarded`) its old data aside.
-        let has_had_data = record.role().is_some() || record.discarded > 0;
-        let should_be_writable = has_had_data && self.missing_mount.is_none();
+    pub(super) fn damage(&self, now: Instant) -> DamageSeen {
         let now_unix = clock::wall_seconds();
         let repairs = read_history(&self.paths.state_dir, now_unix);
         let is_recent =
             |repair: &&Repair| (now_unix - repair.unix).abs() < HOUR && repair.boot == read_boot_id();
-        // Look through PID 1's root, because the sandbox of Muster's unit makes writable directories look
-        // read-only.
-        let data = self.paths.data_dir.strip_prefix("/").map(|data| Path::new("/proc/1/root").join(data));
         let mut found = self.file_check.get(now);
         // The fetch may replace a broken binary before the check finds it. That still counts as damage.
         if self.fetch.has_replaced_broken.load(Ordering::Relaxed) {
@@ -258,7 +256,7 @@ impl K3s {
             etcd_bytes: damage::etcd_bytes(&self.paths),
             copied_bytes: if is_starting { damage::measure_copies(&self.paths) } else { 0 },
             is_healing_off: self.is_healing_off,
-            is_read_only: should_be_writable && data.is_ok_and(|data| is_read_only(&data)),
+            is_read_only: self.write_test.get(now),
             ..found
         }
     }
@@ -373,7 +371,7 @@ mod tests {
             ];
             REPAIRS.write(&real.k3s.paths.state_dir, &history).unwrap();
 
-            let found = real.k3s.damage(seen.now, &seen.record);
+            let found = real.k3s.damage(seen.now);
             assert_eq!((found.recent_repairs, found.times_damaged, found.times_repaired), (1, 2, 4));
             assert!(found.files.is_empty() && !found.is_stopping_pods);
         });
@@ -388,7 +386,7 @@ mod tests {
             machine.with_story(|_, outside| outside.write(KEY, ""));
             machine.call_engine(async |real, seen| {
                 assert_ne!(real.k3s.repair(K3sRole::Server, cause).await.unwrap(), Outcome::Done);
-                let found = real.k3s.damage(seen.now, &seen.record);
+                let found = real.k3s.damage(seen.now);
                 assert_eq!((found.recent_repairs, found.times_damaged), (1, times_damaged));
             });
             assert!(machine.with_story(|_, outside| outside.has(KEY)));
@@ -458,7 +456,7 @@ mod tests {
             }
 
             k3s.runtime_repair.job.begin(&Arc::default(), async { anyhow::bail!("a pod stays") });
-            assert!(!is_checked(k3s, &seen.record) && k3s.damage(seen.now, &seen.record).is_stopping_pods);
+            assert!(!is_checked(k3s, &seen.record) && k3s.damage(seen.now).is_stopping_pods);
             assert!(matches!(k3s.start(K3sRole::Server).await, Outcome::Refused(_)));
 
             sleep(SECOND).await;
@@ -486,7 +484,7 @@ mod tests {
 
             for is_reported in [false, true] {
                 sleep(CONFIRM_DELAY * 3 / 4).await;
-                let found = k3s.damage(clock::now(), &record);
+                let found = k3s.damage(clock::now());
                 assert_eq!(found.files.iter().any(|file| file.path == key), is_reported);
                 assert!(
                     found.is_healing_off && found.etcd_bytes == 4_096 && !found.is_read_only,

@@ -27,7 +27,7 @@ impl K3s {
         let Some(facts) = self.facts() else { return K3sSeen { binary, ..K3sSeen::default() } };
         let mut seen = to_k3s_seen(facts, binary);
         seen.stopped_by_hand = self.last_run.is_stopped_by_hand();
-        seen.damage = self.damage(now, record);
+        seen.damage = self.damage(now);
         seen.missing_mount = self.missing_mount.clone();
         seen.data_replaced = self.last_run.is_data_replaced();
         // Decisions compare CAs with the birth certificate, which names the cluster's first CA. So a rotated CA is
