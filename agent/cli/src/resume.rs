@@ -49,7 +49,7 @@ pub(super) fn resume(ctx: &Invocation, ticket: serde_json::Value) -> anyhow::Res
         Ticket::Leave(request) => leave::follow_leave(ctx, request, Wait::ALWAYS).map(|answer| answer.code),
         Ticket::UpgradeK3s(order) => upgrade::follow_k3s_upgrade(ctx, &order, Wait::ALWAYS),
         Ticket::UpgradeMuster(release) => upgrade::self_upgrade::follow(ctx, &release, Wait::ALWAYS),
-        Ticket::Revision { change, no_wait } => revisions::resume(ctx, &change, no_wait),
+        Ticket::Revision { change, files, no_wait } => revisions::resume(ctx, &change, &files, no_wait),
         Ticket::RotateKey { from } => secrets::follow_rotation(ctx, &from),
         Ticket::RotateToken { old, new, passwords, wait } => {
             let server = ServingServer::after_order(ctx)?;

@@ -17,6 +17,7 @@ mod k3s_upgrade;
 mod kubeconfigs;
 mod leftovers;
 mod local_volumes;
+pub mod manifests;
 pub mod muster_upgrade;
 mod node_pools;
 mod node_protection;
@@ -56,6 +57,7 @@ pub fn list() -> DriverList {
         .with::<add_on_placement::PlacementDriver>()
         .with::<stale_copies::StaleCopyDriver>()
         .with::<stranded_pods::StrandedPodDriver>()
+        .with::<manifests::ManifestDriver>()
         .with::<pod_tests::PodTestDriver>()
         .with::<pruning::PruningDriver>()
         .with::<leftovers::LeftoverDriver>()

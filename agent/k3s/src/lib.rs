@@ -16,6 +16,7 @@ mod ca;
 pub mod facts;
 #[cfg(any(test, feature = "testing", fuzzing))]
 pub mod fuzz;
+pub mod manifests;
 pub mod passwords;
 pub mod probe;
 pub mod provider_id;

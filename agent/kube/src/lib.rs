@@ -17,6 +17,7 @@ pub mod heal;
 mod kubeconfigs;
 pub mod leftovers;
 pub mod local_volumes;
+pub mod manifests;
 pub mod network_targets;
 pub mod objects;
 pub mod orders;

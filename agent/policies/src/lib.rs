@@ -20,6 +20,7 @@ pub mod k3s_upgrade;
 pub mod kubeconfigs;
 pub mod leftovers;
 pub mod local_volumes;
+pub mod manifests;
 pub mod muster_upgrade;
 pub mod node_pools;
 pub mod node_protection;
@@ -63,6 +64,7 @@ pub fn list() -> Features {
         .with::<add_on_placement::AddOnPlacement>()
         .with::<stale_copies::StaleCopies>()
         .with::<stranded_pods::StrandedPods>()
+        .with::<manifests::Manifests>()
         .with::<pod_tests::PodTests>()
         .with::<pruning::Pruning>()
         .with::<leftovers::Leftovers>()

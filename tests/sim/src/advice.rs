@@ -266,6 +266,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::PodNetwork, Outside("there are no pods in the simulator")),
     (Rule::SettingsStalled, Restores),
     (Rule::FileMissing, FILES),
+    (Rule::ManifestRejected, FILES),
     (Rule::FilesDiffer, FILES),
     (Rule::K3sImagesOld, FILES),
     (Rule::DiscardedData, Looks),

@@ -13,6 +13,7 @@ mod bootstrap;
 mod clock;
 mod controllers;
 mod datastore;
+mod deploy;
 mod document;
 mod encryption;
 mod etcd;

@@ -182,6 +182,7 @@ async fn start_everything(
         logs::error(e);
     }
     controllers::start(&shared);
+    tokio::spawn(crate::deploy::watch(Arc::clone(&shared)));
     shared.phase.send_replace(Phase::Core);
     own_password(&shared, store).await;
     logs::info("Kube API server is now running");

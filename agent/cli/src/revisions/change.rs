@@ -1,10 +1,12 @@
 //! Makes one change to the cluster's settings: shows a preview, lets the machines check the change, takes a backup
 //! and rolls the change out as a new revision.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, anyhow, ensure};
 use muster_backup::rehearsal::Rehearsal;
 use muster_client::cli::context::{Invocation, require_root};
-use muster_client::cli::order::reserve_stdout;
+use muster_client::cli::order::{Answer, reserve_stdout};
 use muster_client::cli::status::current;
 use muster_client::cli::terminal::screen;
 use muster_client::cli::{DONE, FAILED, print_json};
@@ -23,6 +25,7 @@ use muster_policies::revisions::receipt::Overview;
 use muster_sys::edge::clock;
 
 use super::edit::Draft;
+use super::manifests::await_manifests;
 use super::preview::{is_healthy, list_machines_to_align, print_effects, print_file_notes, print_overrides};
 use super::progress::{collect_votes, resume_rollout, roll_out};
 use super::state::{find_highest_number, read_overview, read_stored};
@@ -123,7 +126,7 @@ fn read_state(ctx: &Invocation) -> anyhow::Result<(Status, Overview)> {
 pub(super) fn preview(ctx: &Invocation, edit: Edit<'_>) -> anyhow::Result<bool> {
     reserve_stdout(ctx);
     let (status, overview) = read_state(ctx)?;
-    let proposal = make_proposal(ctx, &status, &overview, edit)?;
+    let (proposal, _) = make_proposal(ctx, &status, &overview, edit)?;
 
     match &proposal {
         Some(proposal) if ctx.json => print_json(&proposal.effects)?,
@@ -145,13 +148,16 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
     reserve_stdout(ctx);
     let (status, overview) = read_state(ctx)?;
     let stored = read_stored(ctx)?;
-    let proposal = make_proposal(ctx, &status, &overview, edit).map_err(add_nothing_changed)?;
+    let (proposal, given_files) = make_proposal(ctx, &status, &overview, edit).map_err(add_nothing_changed)?;
     // An edit may change nothing only because a running rollout has the same values. That rollout may still be
     // rolled back, so such an edit must pass admission, too.
     if proposal.is_some() || stored.as_ref().is_some_and(Revisions::is_trying_new_settings) {
         require_admission(&status, Operation::ChangeSettings)?;
     }
-    let Some(proposal) = proposal else { return report_no_change(ctx, stored.as_ref()) };
+    let Some(proposal) = proposal else {
+        let awaited = if args.no_wait { BTreeSet::new() } else { given_files };
+        return report_no_change(ctx, stored.as_ref(), &awaited);
+    };
 
     let highest_number = find_highest_number(stored.as_ref(), &overview).map_err(add_nothing_changed)?;
     let next = proposal.after.revision.clone();
@@ -169,8 +175,8 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
     warn_of_unusable_store(&proposal.before, &proposal.after);
 
     let begun = proposed.begin(proposal.list_lines(), clock::wall_seconds());
-    let code =
-        roll_out(ctx, &Revisions { overrides_pause: status.paused().is_some(), ..begun }, args.no_wait)?;
+    let begun = Revisions { overrides_pause: status.paused().is_some(), ..begun };
+    let code = roll_out(ctx, &begun, &given_files, args.no_wait)?;
 
     if code == DONE && !args.no_wait {
         back_up_result(ctx, &proposal.after.settings);
@@ -179,8 +185,8 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
 }
 
 /// Finishes a change or an undo that was submitted before the connection was lost.
-pub(crate) fn resume(ctx: &Invocation, change: &Revisions, no_wait: bool) -> anyhow::Result<u8> {
-    let code = resume_rollout(ctx, change, no_wait)?;
+pub(crate) fn resume(ctx: &Invocation, change: &Revisions, files: &BTreeSet<String>, no_wait: bool) -> anyhow::Result<u8> {
+    let code = resume_rollout(ctx, change, files, no_wait)?;
     if code == DONE && !no_wait {
         back_up_result(ctx, &ctx.settings()?);
     }
@@ -195,23 +201,28 @@ pub(super) fn back_up_result(ctx: &Invocation, settings: &Settings) {
     }
 }
 
-fn report_no_change(ctx: &Invocation, stored: Option<&Revisions>) -> anyhow::Result<u8> {
+/// It still awaits the manifests among `files`, or a command that has failed would pass when it is repeated.
+fn report_no_change(ctx: &Invocation, stored: Option<&Revisions>, files: &BTreeSet<String>) -> anyhow::Result<u8> {
     println!("{NO_CHANGE}");
+    let id = OrderId::new(OrderKind::Revision, stored.map_or(0, |stored| stored.in_force().number));
+    let is_running = stored.is_some_and(Revisions::is_trying_new_settings);
+    let receipt = Receipt::new(id, if is_running { State::Running } else { State::Done });
+
+    let answer = await_manifests(ctx, files, Answer { code: DONE, receipt })?;
     if ctx.json {
-        let id = OrderId::new(OrderKind::Revision, stored.map_or(0, |stored| stored.in_force().number));
-        let is_running = stored.is_some_and(Revisions::is_trying_new_settings);
-        print_json(&Receipt::new(id, if is_running { State::Running } else { State::Done }))?;
+        print_json(&answer.receipt)?;
     }
-    Ok(DONE)
+    Ok(answer.code)
 }
 
 /// Applies the edit to a copy of the current revision, and checks the result. `None` if the edit changes nothing.
+/// It also returns the names of the files that the operator has given.
 fn make_proposal(
     ctx: &Invocation,
     status: &Status,
     overview: &Overview,
     edit: Edit<'_>,
-) -> anyhow::Result<Option<Proposal>> {
+) -> anyhow::Result<(Option<Proposal>, BTreeSet<String>)> {
     let record = ctx.read_ledger()?;
     let ca = record.certificate.as_ref().context("this machine knows no cluster")?.ca_hash.clone();
     let before = ctx.load()?;
@@ -219,11 +230,12 @@ fn make_proposal(
     let checker =
         Checker { paths: &paths, env: Env::of_command(), flags: &ctx.flags, address: status.node.address };
 
-    let mut draft = Draft { checker: &checker, before: &before, revision: before.revision.clone() };
+    let mut draft = Draft { checker: &checker, before: &before, revision: before.revision.clone(), given_files: BTreeSet::new() };
     edit(&mut draft)?;
+    let given_files = std::mem::take(&mut draft.given_files);
     let has_same_record = before.revision.described == draft.revision.described;
     if has_same_record && before.revision.differences(&draft.revision).is_empty() {
-        return Ok(None);
+        return Ok((None, given_files));
     }
 
     draft.revision.number += 1;
@@ -235,7 +247,7 @@ fn make_proposal(
     check_address_is_free(&checker, &after.settings, &record, status.peers.iter().map(|peer| peer.address))?;
     let mut effects = Effects::of(&paths, &ca, &before, &after)?;
     effects.aligned = list_machines_to_align(&paths, &before.revision, &after.revision, overview);
-    Ok(Some(Proposal { ca, before, after, effects }))
+    Ok((Some(Proposal { ca, before, after, effects }), given_files))
 }
 
 fn back_up_and_rehearse(

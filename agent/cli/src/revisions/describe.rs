@@ -96,6 +96,7 @@ fn edit(
     if needs_record || changes_this_server || changes_other_machines() {
         draft.revision = revision;
     }
+    draft.given_files = file_names;
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! Turns the arguments of `muster config set`, `unset` and `put` into the next revision. A revision "carries"
 //! a file if it delivers that file to the machines.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
@@ -45,6 +46,8 @@ pub(super) struct Draft<'a> {
     /// This machine's settings before the change.
     pub(super) before: &'a Loaded,
     pub(super) revision: Revision,
+    /// The names of the files that the operator has given, whether or not they change.
+    pub(super) given_files: BTreeSet<String>,
 }
 
 impl Draft<'_> {
@@ -139,6 +142,7 @@ impl Draft<'_> {
 
         let has_same_path = |other_name: &str| path_of(paths, other_name).is_ok_and(|other| other == path);
         self.revision.files.retain(|other_name, _| !has_same_path(other_name));
+        self.given_files.insert(name.clone());
         self.revision.files.insert(name, text);
         Ok(())
     }
@@ -251,7 +255,7 @@ mod tests {
     fn edit(server: &Server, edit: impl FnOnce(&mut Draft<'_>)) -> Revision {
         let checker = server.checker();
         let before = checker.load_with(&Revision::default()).unwrap();
-        let mut draft = Draft { checker: &checker, before: &before, revision: Revision::default() };
+        let mut draft = Draft { checker: &checker, before: &before, revision: Revision::default(), given_files: BTreeSet::new() };
         edit(&mut draft);
         draft.revision
     }

@@ -4,6 +4,7 @@
 mod change;
 mod describe;
 mod edit;
+mod manifests;
 mod preview;
 mod progress;
 mod show;

@@ -3,6 +3,7 @@
 //! A `Revisions` value describes the change: the settings before and after it, and its stage. The change is
 //! submitted twice: first as a proposal that every machine checks, and then for the rollout.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use muster_client::cli::context::Invocation;
@@ -15,6 +16,7 @@ use muster_core::order::{Blocker, Cause, Receipt, State};
 use muster_policies::revisions::receipt::Snapshot;
 use muster_sys::edge::{clock, fs};
 
+use super::manifests::await_manifests;
 use super::state::{read_overview, read_stored};
 use muster_daemon::revisions::REQUEST;
 
@@ -82,30 +84,32 @@ pub(super) fn collect_votes(ctx: &Invocation, proposal: &Revisions) -> anyhow::R
     Ok(false)
 }
 
-/// Submits a change of the settings in force, and follows the rollout until every live machine has it.
-pub(super) fn roll_out(ctx: &Invocation, change: &Revisions, no_wait: bool) -> anyhow::Result<u8> {
+/// Submits a change of the settings in force, and follows the rollout until every live machine has it, and k3s
+/// has applied the manifests among `files`.
+pub(super) fn roll_out(ctx: &Invocation, change: &Revisions, files: &BTreeSet<String>, no_wait: bool) -> anyhow::Result<u8> {
     submit(ctx, change)?;
-    follow_rollout(ctx, change, no_wait)
+    follow_rollout(ctx, change, files, no_wait)
 }
 
 /// Follows a change again after this server's reboot. The service does not keep a change that it has postponed, so
 /// that one is submitted again. Its stamp is the same, so it cannot be applied twice.
-pub(super) fn resume_rollout(ctx: &Invocation, change: &Revisions, no_wait: bool) -> anyhow::Result<u8> {
+pub(super) fn resume_rollout(ctx: &Invocation, change: &Revisions, files: &BTreeSet<String>, no_wait: bool) -> anyhow::Result<u8> {
     let is_unsaved = read_stored(ctx)?.is_none_or(|saved| saved.stamp < change.stamp);
     if is_unsaved && fs::known_there(&REQUEST.path(&ctx.state_dir())).is_absent() {
         submit(ctx, change)?;
     }
-    follow_rollout(ctx, change, no_wait)
+    follow_rollout(ctx, change, files, no_wait)
 }
 
-fn follow_rollout(ctx: &Invocation, change: &Revisions, no_wait: bool) -> anyhow::Result<u8> {
-    Ticket::Revision { change: Box::new(change.clone()), no_wait }.hand_out(ctx);
+fn follow_rollout(ctx: &Invocation, change: &Revisions, files: &BTreeSet<String>, no_wait: bool) -> anyhow::Result<u8> {
+    Ticket::Revision { change: Box::new(change.clone()), files: files.clone(), no_wait }.hand_out(ctx);
     let mut answer = follow_change(ctx, change, None, &|snapshot| snapshot.derive_receipt(no_wait))?;
 
     // With `--no-wait`, "done" only means that the rollout has begun.
     if no_wait && answer.is_done() {
         answer.receipt.state = State::Running;
     }
+    let answer = await_manifests(ctx, files, answer)?;
     if ctx.json {
         print_json(&answer.receipt)?;
     }

@@ -66,7 +66,8 @@ pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<
         return Ok(FAILED);
     }
 
-    let code = roll_out(ctx, &reverted, args.no_wait)?;
+    // An undo must work without the API, so it awaits no manifest.
+    let code = roll_out(ctx, &reverted, &Default::default(), args.no_wait)?;
     if code == DONE && !args.no_wait && ctx.status().is_ok_and(|status| is_healthy(&status)) {
         back_up_result(ctx, &ctx.settings()?);
     }

@@ -40,6 +40,7 @@
 //! | removed machines | `removals.rs` | on a server | 5 s | 20 s |
 //! | workers' Nodes | `token/nodes.rs` | on a server with workers, or after a rotation | 30 s, and 0.2 s for each Node | |
 //! | the user's Gateway API | `k3s_upgrade/gateway_api.rs` | on a server that has staged the upgrade to v1.37 | 10 s | |
+//! | k3s's manifests | `manifests/mod.rs` | on a server | 30 s; 15 s while one is not applied | |
 //! | the pods' addresses | `stranded_pods.rs` | while k3s is Ready | 10 s | |
 //!
 //! The engine's jobs: preparing the host (`host/mod.rs`), a drain (`heal/survey.rs`), a check of the local k3s

@@ -49,6 +49,13 @@ pub const SNAPSHOT_FILES: Resource = Resource {
     namespaced: false,
     stored: "k3s.cattle.io/etcdsnapshotfiles",
 };
+/// The records of applied manifests.
+pub const ADD_ONS: Resource =
+    Resource { group: "k3s.cattle.io", ..core("addons", "Addon", true, "k3s.cattle.io/addons") };
+pub const DEFINITIONS: Resource = Resource {
+    group: "apiextensions.k8s.io",
+    ..core("customresourcedefinitions", "CustomResourceDefinition", false, "apiextensions.k8s.io/customresourcedefinitions")
+};
 
 pub const POLICIES: Resource = Resource {
     group: "admissionregistration.k8s.io",
@@ -84,6 +91,8 @@ pub const ALL: &[Resource] = &[
     LEASES,
     ENDPOINT_SLICES,
     SNAPSHOT_FILES,
+    ADD_ONS,
+    DEFINITIONS,
     CLUSTER_ROLE_BINDINGS,
     POLICIES,
     POLICY_BINDINGS,

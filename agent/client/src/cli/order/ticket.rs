@@ -2,6 +2,7 @@
 //! hands it to the workstation once the order is given, and gets it back after a reboot or a lost connection. It is
 //! stored nowhere, and may contain secrets, so it has no `Debug`.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -26,7 +27,7 @@ pub enum Ticket {
     Leave(LeaveRequest),
     UpgradeK3s(Upgrade),
     UpgradeMuster(MusterRelease),
-    Revision { change: Box<Revisions>, no_wait: bool },
+    Revision { change: Box<Revisions>, files: BTreeSet<String>, no_wait: bool },
     RotateKey { from: KeyState },
     RotateToken { old: String, new: String, passwords: bool, wait: bool },
     Pause(Pause),

@@ -241,6 +241,10 @@ rules! {
             "all servers have a newer k3s in their image, or a newer value in their configuration files, but the cluster's own release or settings override it"
             | "keeps what the cluster has"
             | "run the command that `muster why` shows. Or put the cluster's value into the file, or its release into `k3s.version`";
+        ManifestRejected "manifest-rejected" Person:
+            "k3s keeps rejecting [a manifest](configuration.md#rejected-manifests) of this server, so some of its objects are missing or outdated"
+            | "nothing: k3s tries again every 15 s"
+            | "`muster why` quotes k3s's reason. Install what the manifest needs, correct it, or remove it with `muster config unset NAME`";
         FileMissing "file-missing" Person:
             "a setting refers to a file that this machine does not have"
             | "nothing. What needs the file fails, perhaps only when this machine becomes a server"

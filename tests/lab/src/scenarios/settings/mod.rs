@@ -5,6 +5,7 @@ mod gitops;
 mod guides;
 mod import;
 mod late_crash;
+mod manifests;
 mod pools;
 mod pruning;
 pub(super) mod revisions;
@@ -19,6 +20,7 @@ pub(super) const FILES: &[&[Scenario]] = &[
     guides::SCENARIOS,
     import::SCENARIOS,
     late_crash::SCENARIOS,
+    manifests::SCENARIOS,
     pools::SCENARIOS,
     pruning::SCENARIOS,
     revisions::SCENARIOS,
