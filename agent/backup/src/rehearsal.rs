@@ -35,7 +35,7 @@ pub struct Rehearsal {
     pub skipped: Vec<String>,
     /// The skipped arguments that a component in the sandbox would at least parse.
     local_arguments: BTreeMap<String, Vec<String>>,
-    /// The arguments of the kubelet and of kube-proxy that only servers get. Those that agents get need no rehearsal.
+    /// The arguments of the kubelet and of kube-proxy that no k3s of this release is known to accept.
     node_arguments: BTreeMap<String, Vec<String>>,
 }
 
@@ -89,12 +89,22 @@ impl Rehearsal {
         new
     }
 
-    /// The rehearsal of another release with the current arguments. The sandbox takes the encryption provider's file
-    /// from the backup that it runs on, so that argument does not count as skipped.
-    pub fn of_release(settings: &Settings, revision: &Revision, binary: PathBuf) -> Self {
-        let mut rehearsal = Self { binary: Some(binary), ..Self::of(settings, revision) };
-        rehearsal.skipped.retain(|name| !name.ends_with(PROVIDER));
-        rehearsal.local_arguments.clear();
+    /// The rehearsal of another release with the current arguments of servers and agents. `of_kubelets` has those
+    /// that the Nodes report, which include a pool's and a single machine's.
+    pub fn of_release(settings: &Settings, revision: &Revision, binary: PathBuf, of_kubelets: &[String]) -> Self {
+        let mut all = collect_arguments(settings.k3s.server_config.clone(), revision);
+        let mut of_agents = collect_arguments(settings.k3s.agent_config.clone(), revision);
+        for flag in [KUBELET, KUBE_PROXY] {
+            add_missing(&mut all, flag, of_agents.remove(flag).unwrap_or_default());
+        }
+        let mut node_arguments = list_server_only_node_arguments(&all, &BTreeMap::new());
+        add_missing(&mut node_arguments, KUBELET, of_kubelets.iter().filter(|arg| is_only_parsed(arg)).cloned());
+
+        let mut rehearsal = Self { binary: Some(binary), node_arguments, ..Self::of_arguments(all) };
+        // The sandbox takes the encryption provider's file from the backup that it runs on.
+        let is_tried =
+            |name: &str| name.ends_with(PROVIDER) || name.starts_with(KUBELET) || name.starts_with(KUBE_PROXY);
+        rehearsal.skipped.retain(|name| !is_tried(name));
         rehearsal
     }
 
@@ -107,8 +117,8 @@ impl Rehearsal {
         extended
     }
 
-    /// A rehearsal in which the kubelet and kube-proxy only parse their arguments, and k3s then exits. `None` if a
-    /// k3s agent has all these arguments too, so that they are already tested.
+    /// A rehearsal in which the kubelet and kube-proxy only parse their arguments, and k3s then exits. `None` if
+    /// there is no argument to test.
     pub(super) fn kubelet_rehearsal(&self) -> Option<Self> {
         if self.node_arguments.is_empty() {
             return None;
@@ -116,7 +126,7 @@ impl Rehearsal {
         let mut arguments = self.node_arguments.clone();
         arguments.entry(KUBELET.to_owned()).or_default().push(SENTINEL_ARGUMENT.to_owned());
 
-        Some(Self { arguments, ..Self::default() })
+        Some(Self { binary: self.binary.clone(), arguments, ..Self::default() })
     }
 
     pub(super) fn is_kubelet_rehearsal(&self) -> bool {
@@ -132,6 +142,23 @@ impl Rehearsal {
     pub fn can_work_in_sandbox(&self) -> bool {
         self.binary.is_some() || !self.arguments.is_empty()
     }
+}
+
+fn add_missing(all: &mut BTreeMap<String, Vec<String>>, flag: &str, more: impl IntoIterator<Item = String>) {
+    for arg in more {
+        let values = all.entry(flag.to_owned()).or_default();
+        if !values.contains(&arg) {
+            values.push(arg);
+        }
+    }
+}
+
+/// Whether k3s hands this argument to the kubelet unread, and before the sentinel. A worker can write any argument
+/// into its Node, so no other one may reach the sandbox.
+fn is_only_parsed(arg: &str) -> bool {
+    let name = name(arg);
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');
+    is_plain && !name.is_empty() && !name.starts_with("config") && name < SENTINEL_ARGUMENT
 }
 
 /// Gives all feature gates to the API server. It knows the kubelet's too, because k3s's components share a process.
@@ -242,6 +269,21 @@ mod tests {
 
         assert_eq!(rehearsal.arguments[API_SERVER], oidc);
         assert!(rehearsal.skipped.is_empty() && !rehearsal.has_local_arguments());
+    }
+
+    #[test]
+    fn a_new_release_parses_the_arguments_of_every_kubelet() {
+        let mut settings = muster_core::config::testing::settings(&[]);
+        settings.k3s.server_config.insert(KUBELET.into(), vec!["max-pods=9"].into());
+        settings.k3s.agent_config.insert(KUBELET.into(), vec!["max-pods=9", "feature-gates=A=true"].into());
+        let of_nodes = ["v=2", "max-pods=9", "config-dir=/root", "config+=/root", "zzz=1"].map(str::to_owned);
+        let release = Rehearsal::of_release(&settings, &Revision::default(), "/new/k3s".into(), &of_nodes);
+
+        let kubelet = release.kubelet_rehearsal().unwrap();
+        assert_eq!(kubelet.arguments[KUBELET], ["max-pods=9", "feature-gates=A=true", "v=2", SENTINEL_ARGUMENT]);
+        assert_eq!(kubelet.binary, release.binary);
+        assert_eq!(release.arguments[API_SERVER], ["feature-gates=A=true"]);
+        assert!(release.skipped.is_empty());
     }
 
     #[test]

@@ -19,6 +19,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
 
 mod apply;
+mod cgroup_version;
 mod change_state;
 mod clock;
 mod content;
@@ -52,6 +53,7 @@ pub mod testing;
 mod tests;
 
 pub use apply::{PreparationResult, StepOutcome, StepReport, apply, prepare};
+pub use cgroup_version::{has_cgroup_v1, refuses_cgroup_v1};
 pub use clock::read_clock_sync;
 pub use content::{Content, FileState};
 pub use doctor::{Diagnosis, Identity, SuitableRole, diagnose, render_diagnosis};

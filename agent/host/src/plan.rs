@@ -318,7 +318,7 @@ fn minor_and_patch(version: &str) -> Option<(u32, u32)> {
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
-fn minor(version: &str) -> Option<u32> {
+pub(crate) fn minor(version: &str) -> Option<u32> {
     Some(minor_and_patch(version)?.0)
 }
 

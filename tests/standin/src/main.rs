@@ -80,17 +80,19 @@ fn announce() {
 }
 
 /// Logs k3s's words for an argument that a component does not know. The stand-in has no list of those flags, so
-/// only names with `no-such-` are unknown.
+/// only names with `no-such-` are unknown, and the one that this release has removed.
 fn refuses_argument(parsed: &Parsed) -> bool {
     const COMPONENTS: [(&str, &str); 3] = [
         ("kube-apiserver-arg", "apiserver exited"),
         ("kube-proxy-arg", "failed to validate kube-proxy conntrack configuration"),
         ("kubelet-arg", "kubelet exited: failed to parse kubelet flag"),
     ];
+    let removed = settings::removed_kubelet_flag();
+    let is_unknown = |argument: &&String| {
+        argument.contains("no-such-") || argument.split('=').next() == removed.as_deref()
+    };
     for (flag, words) in COMPONENTS {
-        if let Some(argument) =
-            parsed.list(flag).iter().filter(|argument| argument.contains("no-such-")).min()
-        {
+        if let Some(argument) = parsed.list(flag).iter().filter(is_unknown).min() {
             let name = argument.split('=').next().unwrap_or_default();
             let cause = format!("{words}: unknown flag: --{name}");
             logs::error(format!("Shutdown request received: {}", logs::go_quote(&cause)));

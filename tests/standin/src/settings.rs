@@ -34,6 +34,11 @@ pub fn version() -> String {
     told.or_else(named).unwrap_or_else(|| VERSION.to_owned())
 }
 
+/// The flag of the kubelet that this release has removed, given as `lacks=NAME` after the version.
+pub fn removed_kubelet_flag() -> Option<String> {
+    release()?.split_once(" lacks=").map(|(_, name)| name.to_owned())
+}
+
 /// Whether this release never gets ready. `never-ready` passes the rehearsal, and `hangs` does not.
 pub fn is_never_ready() -> bool {
     let is_rehearsed = std::env::args().any(|argument| argument.contains("/rehearsal/"));

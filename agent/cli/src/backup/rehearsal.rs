@@ -6,11 +6,12 @@ use muster_backup::{BackupDir, drill};
 use muster_client::cli::context::Invocation;
 use muster_client::cli::runtime;
 use muster_core::config::{K3sSettings, Settings};
-use muster_k3s::release::Arch;
+use muster_k3s::release::{Arch, archive};
 use muster_k3s::release::fetch::{self, RunBinary, WantedBinary};
 use muster_sys::edge::systemd;
 
 use super::{make_finder, make_manual_backup, refusal_if_external};
+use crate::upgrade::kubelets::KubeletArguments;
 use muster_daemon::engine::k3s::fetch::stage_rehearsed;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,7 +41,7 @@ pub(crate) fn rehearse(
 ) -> anyhow::Result<()> {
     if !rehearsal.skipped.is_empty() {
         paragraph!(
-            "The sandbox runs no kubelet, and has neither this machine's files nor its network, so it cannot try \
+            "The sandbox runs no pods, and has neither this machine's files nor its network, so it cannot try \
              these: {}. They are tested on the first server.",
             rehearsal.skipped.join(", ")
         );
@@ -110,13 +111,21 @@ pub(crate) fn rehearse_release(
     };
 
     let binary = scratch.path().join("k3s");
-    let rehearsal = Rehearsal::of_release(settings, &ctx.load()?.revision, binary.clone());
-    rehearse(ctx, settings, &rehearsal, purpose).map_err(add_nothing_changed)?;
-    if purpose == Purpose::DryRun {
-        return Ok(());
-    }
+    let kubelets = match KubeletArguments::read(ctx) {
+        Ok(kubelets) => kubelets,
+        Err(cause) => return purpose.report_obstacle(&cause).map_err(add_nothing_changed),
+    };
+    let rehearsal = Rehearsal::of_release(settings, &ctx.load()?.revision, binary.clone(), &kubelets.list());
+    rehearse(ctx, settings, &rehearsal, purpose)
+        .map_err(|cause| add_nothing_changed(kubelets.name_nodes_in(cause)))?;
 
     let paths = muster_k3s::Paths::of(settings);
+    if purpose == Purpose::DryRun {
+        // A real upgrade begins without the archive, and waits until a server has it.
+        let binary_sum = verified.sha256().to_string();
+        let checked = runtime()?.block_on(archive::check_available(k3s, &binary_sum, &paths.data_dir));
+        return checked.map_err(add_nothing_changed);
+    }
     if let Err(cause) = runtime()?.block_on(stage_rehearsed(k3s, &paths, &binary, &verified)) {
         paragraph!("The download was not kept, so a server repeats it: {cause:#}.");
     }

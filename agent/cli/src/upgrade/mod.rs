@@ -2,6 +2,8 @@
 
 mod cancel;
 mod gateway_api;
+mod hosts;
+pub(crate) mod kubelets;
 pub(super) mod self_upgrade;
 pub(super) mod trial;
 
@@ -278,6 +280,7 @@ fn k3s(ctx: &Invocation, args: &K3sArgs) -> anyhow::Result<u8> {
     let already_runs_on_a_server = preconditions.running_releases.contains(&release);
     preconditions.check().map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
     gateway_api::check(ctx, &settings.k3s, &preconditions)?;
+    hosts::check(status, release)?;
 
     let sum_flags: Vec<String> = sums.iter().map(|(arch, sum)| format!(" --sha256 {arch}={sum}")).collect();
     let command_to_repeat = format!("muster upgrade k3s {release}{}", sum_flags.concat());
@@ -285,7 +288,10 @@ fn k3s(ctx: &Invocation, args: &K3sArgs) -> anyhow::Result<u8> {
         return Ok(FAILED);
     }
 
-    if !args.no_rehearsal && !already_runs_on_a_server {
+    // A dry run still tests a halted upgrade, because the release may have failed on another machine's flags.
+    let runs_everywhere = machines(status).iter().all(|machine| machine.runs == Some(release));
+    let is_proven = if args.dry_run { runs_everywhere } else { already_runs_on_a_server };
+    if !args.no_rehearsal && !is_proven {
         let given_sum = Arch::here().and_then(|arch| sums.get(&arch.to_string()));
         let is_configured_release = settings.k3s.version == release;
         let configured_sum = if is_configured_release { settings.k3s.sha256.as_ref() } else { None };

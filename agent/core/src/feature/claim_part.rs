@@ -14,7 +14,7 @@ pub enum ClaimPart {
     Backups(BackupClaim),
     EtcdSpace(Defragmentation),
     Failover(FailoverClaim),
-    K3sUpgrade { images: Option<String>, etcd: Option<u32> },
+    K3sUpgrade { images: Option<String>, etcd: Option<u32>, old_cgroups: bool },
     MusterUpgrade(MusterProgress),
     Passwords(String),
     PodTests { test: Option<PodTestClaim>, network: Option<PodNetworkClaim> },
@@ -32,7 +32,8 @@ impl ClaimPart {
             Self::Backups(backup) => claim.backup = Some(backup),
             Self::EtcdSpace(stage) => claim.restart.defragmentation = Some(stage),
             Self::Failover(probes) => claim.failover = Some(Box::new(probes)),
-            Self::K3sUpgrade { images, etcd } => {
+            Self::K3sUpgrade { images, etcd, old_cgroups } => {
+                claim.restart.old_cgroups = old_cgroups;
                 claim.restart.images = images;
                 claim.restart.etcd = etcd;
             }

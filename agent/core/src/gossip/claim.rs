@@ -180,6 +180,9 @@ pub struct RestartClaim {
     /// The newest release whose images it has, if it takes them from an archive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub images: Option<String>,
+    /// Whether its host has cgroup version 1, and no setting that lets a newer kubelet start there.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub old_cgroups: bool,
     /// The newest `muster pause` or `muster resume`. Published by servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause: Option<Box<Pause>>,

@@ -53,6 +53,7 @@ impl Status {
             pool: self.node.pool.clone(),
             k3s_version: non_empty(&self.k3s.version),
             k3s_next: self.k3s.next.clone(),
+            old_cgroups: self.k3s.old_cgroups,
             unhealthy: self.k3s.unhealthy,
             reboots: false,
             muster: self.wanted.muster.clone().map(Box::new),

@@ -392,6 +392,9 @@ pub struct StatusPeer {
     /// Another release that is staged there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub k3s_next: Option<String>,
+    /// Whether its host has cgroup version 1, on which k3s would not start from v1.35 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub old_cgroups: bool,
     /// Whether the checks after a start of k3s have not passed yet, or fail.
     #[serde(rename = "unwell", default, skip_serializing_if = "std::ops::Not::not")]
     pub unhealthy: bool,
@@ -447,6 +450,9 @@ pub struct StatusK3s {
     /// Another release that is staged.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
+    /// Whether its host has cgroup version 1, on which k3s would not start from v1.35 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub old_cgroups: bool,
     /// Whether the checks after a start of k3s have not passed yet, or fail.
     #[serde(rename = "unwell", default, skip_serializing_if = "std::ops::Not::not")]
     pub unhealthy: bool,

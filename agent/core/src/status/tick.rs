@@ -114,6 +114,7 @@ fn describe_peer(seen: &Observed, record: &Record, peer: &Peer) -> StatusPeer {
         pool: claim.pool.clone(),
         k3s_version: claim.k3s_version.clone(),
         k3s_next: claim.restart.next.clone(),
+        old_cgroups: claim.restart.old_cgroups,
         unhealthy: claim.restart.unhealthy.is_some(),
         reboots: claim.restart.reboot,
         muster: claim.restart.muster.clone(),
@@ -153,6 +154,8 @@ fn describe_k3s(seen: &Observed, role: Role, version: String) -> StatusK3s {
         unit: unit_state(unit).to_owned(),
         version,
         next: seen.heal.restart.release.staged.clone(),
+        // The feature for upgrades fills this in.
+        old_cgroups: false,
         unhealthy: seen.heal.restart.health.find_obstacle().is_some(),
         voter: if is_server { seen.k3s.voter.yes().copied() } else { None },
         ready: seen.k3s.ready.yes().copied(),

@@ -26,6 +26,7 @@ use muster_daemon::engine::tasks::Probe;
 pub(super) struct UpgradeDriver {
     crd_check: Probe<CrdCheck>,
     images: Images,
+    has_cgroup_v1: bool,
     /// The peers that offered k3s's files on the previous tick, kept to detect new offers.
     suppliers: Suppliers,
 }
@@ -64,6 +65,7 @@ impl Driver for UpgradeDriver {
         Self {
             crd_check: Probe::new(context.wake),
             images: Images::default(),
+            has_cgroup_v1: muster_host::has_cgroup_v1(&context.k3s().paths.root),
             suppliers: Suppliers::default(),
         }
     }
@@ -98,6 +100,7 @@ impl Driver for UpgradeDriver {
         K3sUpgrade {
             etcd_minor_version: context.health.etcd_version(now),
             unfit_reason: host_blocker.or(crd_blocker),
+            has_old_cgroups: self.has_cgroup_v1 && context.host_profile().is_some_and(|host| !host.tolerates_cgroup_v1()),
             images_release,
             is_fetching_images: self.images.is_in_first_attempt(),
             due_image_fetch,

@@ -130,7 +130,7 @@ fn join_routes(v4: Known<Vec<Route>>, v6: Known<Vec<Route>>) -> Known<Vec<Route>
     }
 }
 
-fn cgroups(tree: &Tree) -> Known<Cgroups> {
+pub(crate) fn cgroups(tree: &Tree) -> Known<Cgroups> {
     if tree.list_names("/sys/fs/cgroup").yes().is_some_and(Vec::is_empty) {
         return Known::Yes(Cgroups::Unmounted);
     }

@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::Context as _;
 use muster_core::config::{BinarySource, K3sSettings};
 use muster_core::decide::suppliers::Need;
 use muster_core::types::{Known, Sha256};
@@ -94,6 +95,34 @@ pub async fn stage(
         }
     }
     anyhow::bail!(failures.join("; "))
+}
+
+/// Fails if this machine takes its images from an archive, and neither has that of `settings.version` nor finds it
+/// in a source. It downloads only checksum files.
+pub async fn check_available(settings: &K3sSettings, binary_sum: &str, data_dir: &Path) -> anyhow::Result<()> {
+    let release = &settings.version;
+    let here = names(data_dir).into_result()?.unwrap_or_default();
+    if here.is_empty() || here.iter().any(|name| is_of_release(name, release)) {
+        return Ok(());
+    }
+
+    let arch = Arch::here().context("k3s has no release for this machine's CPU architecture")?;
+    for source in &settings.sources {
+        let Ok(binary) = plan_download(source, super::is_directory(source), settings, arch) else { continue };
+        let Ok(sums) = read_trusted_sums(&binary, settings, binary_sum).await else { continue };
+        let is_offered = |name: &String| {
+            let is_missing =
+                matches!(binary.artefact.beside(name), Location::File(path) if fs::known_file(&path).is_absent());
+            !is_missing && find_listed_checksum(&sums, &[name]).is_some_and(|sum| sum.as_str() != binary_sum)
+        };
+        if file_names(arch).iter().any(is_offered) {
+            return Ok(());
+        }
+    }
+    anyhow::bail!(
+        "this server takes k3s's images from an archive, and no source has that of {release}. Put it next to the \
+         release's binary, and list it in the checksum file there"
+    )
 }
 
 fn remove_staged_except(data_dir: &Path, needed_releases: &[&str]) {

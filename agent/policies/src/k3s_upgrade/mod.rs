@@ -21,6 +21,7 @@ use muster_core::feature::{
 use muster_core::founding::Certificate;
 use muster_core::gossip::{Claim, Role};
 use muster_core::k3s::step::Release;
+use muster_core::status::Status;
 use muster_core::types::receipt::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
 use muster_core::types::{Known, Phase, PlannedOperation, QueueEntry, QueueState, Rule, Upgrade, Why};
 
@@ -35,6 +36,8 @@ pub struct K3sUpgrade {
     pub etcd_minor_version: Option<u32>,
     /// Why this host must not start the staged release.
     pub unfit_reason: Option<String>,
+    /// Whether this host has cgroup version 1, and no setting that lets a newer kubelet start here.
+    pub has_old_cgroups: bool,
     /// The newest release whose container images are here. `None` on a machine that pulls its images instead of
     /// using an archive.
     pub images_release: Option<String>,
@@ -68,7 +71,11 @@ impl Feature for K3sUpgrade {
     }
 
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
-        Some(ClaimPart::K3sUpgrade { images: seen.own.images_release.clone(), etcd: etcd_claim(seen) })
+        Some(ClaimPart::K3sUpgrade { images: seen.own.images_release.clone(), etcd: etcd_claim(seen), old_cgroups: seen.own.has_old_cgroups })
+    }
+
+    fn show(seen: View<'_, Self>, status: &mut Status) {
+        status.k3s.old_cgroups = seen.own.has_old_cgroups;
     }
 
     /// Reports a failed upgrade to the command. The receipt's key is the machine's name, because agents follow the

@@ -1368,7 +1368,7 @@ rules! {
             | "remove the key";
         K3sComponentArgument "k3s-component-argument" Person:
             "a component of k3s, such as the kubelet, rejects an argument from the configuration"
-            | "correct the argument under `k3s.server-config` or `k3s.agent-config`; k3s then starts by itself";
+            | "correct the argument under `k3s.server-config` or `k3s.agent-config`. If you do so in a file of this machine, then run `systemctl restart muster`";
         K3sNoexec "k3s-noexec" Person:
             "k3s cannot run the binaries in its data directory: the file system is probably mounted with `noexec`"
             | "mount it without `noexec`. Only on a machine that was never in a cluster: set `k3s.data-dir` to another file system";
