@@ -152,6 +152,7 @@ impl World {
         let k3s = releases.of(number);
         let here = OwnRelease {
             backup_release: None,
+            etcd_data_minor: muster_core::types::Known::unknown("etcd's data", "it has no version here"),
             node: &seen.node.name,
             version: k3s.named.unwrap_or(OLD),
             is_version_configured: k3s.named.is_some(),

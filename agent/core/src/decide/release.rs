@@ -8,9 +8,9 @@ use std::net::IpAddr;
 
 use super::heal::ReleaseSeen;
 use crate::gossip::{Claim, PeerView, Role};
-use crate::k3s::step::{Release, adds_gateway_api, check_data_compatibility, check_upgrade, may_roll_back};
+use crate::k3s::step::{Release, adds_gateway_api, can_open_etcd_data, check_data_compatibility, check_upgrade, may_roll_back};
 use crate::ledger::{Data, Record};
-use crate::types::{Phase, Rule, Upgrade, Why};
+use crate::types::{Known, Phase, Rule, Upgrade, Why};
 
 /// How k3s's data on this machine affects its release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,6 +79,9 @@ pub struct OwnRelease<'a> {
     /// The release that a backup needs, if this machine is restoring one.
     pub backup_release: Option<&'a str>,
     pub wanted_servers: usize,
+    /// The minor version of etcd with which this server's data on disk is marked, while a release has failed here.
+    /// Absent if the cluster is in an external database.
+    pub etcd_data_minor: Known<u32>,
 }
 
 /// Chooses a machine's release from its ledger and its peers' claims.
@@ -107,6 +110,12 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Binar
     } else {
         find_halt_for_server(here, record, peers, &server_releases)
     };
+    if data_role == DataRole::Server
+        && halted.is_some_and(|halted| halted.rollback_release.is_none())
+        && let Some(back) = find_rollback_by_data(here, record, peers)
+    {
+        return back;
+    }
     // An agent upgrades only once every server has reported its release. A joining server cannot wait for that,
     // because its etcd must not be older than the cluster's.
     let waits_for_reports = follows_servers && !record.is_joining_server();
@@ -185,8 +194,10 @@ fn find_halt_for_server<'a>(
     if let Some(halted) = find_own_halted_upgrade(record, peers) {
         let etcd_minor = peers.live().filter_map(|claim| claim.restart.etcd).max();
         let last_good_release = record.ran.as_deref();
-        let rollback_release = last_good_release
-            .filter(|good| may_roll_back(good, &halted.release, server_releases.iter().cloned(), etcd_minor));
+        let is_back = |good: &str| good != halted.release && here.installed == Some(good);
+        let rollback_release = last_good_release.filter(|good| {
+            is_back(good) || may_roll_back(good, &halted.release, server_releases.iter().cloned(), etcd_minor)
+        });
         return Some(Halted {
             failed_on: here.node,
             release: &halted.release,
@@ -207,6 +218,22 @@ fn find_halt_for_server<'a>(
             cause: &halted.cause,
         })
     })
+}
+
+/// The way back from a failed release that may have another etcd, where no other server can tell whether it has
+/// converted the data. The old release is only staged, because the new one keeps starting and may still convert the
+/// data. The restart stops it, and reads the data again.
+fn find_rollback_by_data(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Option<BinaryGoal> {
+    let halted = find_own_halted_upgrade(record, peers)?;
+    let last_good = record.ran.as_deref().filter(|good| *good != halted.release)?;
+    let is_only_server = record.voters.len() <= 1 && live_servers(peers).next().is_none();
+    let is_unconverted = match here.etcd_data_minor {
+        Known::Yes(minor) => is_only_server && can_open_etcd_data(last_good, minor),
+        Known::Absent => true,
+        Known::Unknown(_) => false,
+    };
+    let must_go_back = here.installed == Some(halted.release.as_str());
+    (is_unconverted && must_go_back).then(|| BinaryGoal::Prepare(last_good.to_owned()))
 }
 
 pub fn choose_goal(facts: &ReleaseFacts<'_>) -> BinaryGoal {
@@ -334,8 +361,8 @@ fn choose_for_server(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
         let detail = describe_failure(halted.failed_on, wanted, halted.cause);
         let next = match halted.rollback_release {
             Some(_) => format!("no other server starts the upgrade. Find the cause there with muster log -v; then muster upgrade k3s {wanted}, or another release"),
-            None => "etcd cannot go back to the previous release: every server runs the new one. Find the cause there, or install a later \
-                     release: muster upgrade k3s RELEASE"
+            None => "the previous release could not open etcd's data, which every server has run with the new one. Correct the cause \
+                     there: docs/upgrades.md#if-the-upgrade-fails. Or install a later release: muster upgrade k3s RELEASE"
                 .to_owned(),
         };
         return BinaryGoal::Keep(Some(Why::new(Rule::K3sUpgradeHalted, detail, next)));

@@ -15,6 +15,7 @@ const LAST_WITH_ETCD_35: &str = "v1.33.10+k3s1";
 const FIRST_WITH_ETCD_36: &str = "v1.33.11+k3s1";
 /// The first release of v1.36 with etcd 3.6.11 or later, which etcd requires on all members before 3.7.
 const FIRST_TO_PRECEDE_ETCD_37: &str = "v1.36.2+k3s1";
+const NEWEST_ETCD_MINOR: u32 = 7;
 
 /// A k3s release, ordered by upgrade sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,7 +61,7 @@ impl Release {
     fn etcd_minor(self) -> Option<u32> {
         match self.minor {
             ..=36 => Some(if self.has_etcd_36() { 6 } else { 5 }),
-            37 => Some(7),
+            37 => Some(NEWEST_ETCD_MINOR),
             _ => None,
         }
     }
@@ -177,6 +178,12 @@ pub fn may_roll_back(
     // While another server still runs the old release, the cluster's version cannot have risen.
     let is_not_newer = |other: Release| Some(other) <= Release::parse(from);
     etcd_accepts || other_servers_releases.any(|other| Release::parse(&other).is_some_and(is_not_newer))
+}
+
+/// Whether a release's etcd is at least as new as data that is marked with this minor version.
+pub fn can_open_etcd_data(release: &str, data_minor: u32) -> bool {
+    // A release that is newer than this program has at least the newest etcd that it knows.
+    Release::parse(release).is_some_and(|release| data_minor <= release.etcd_minor().unwrap_or(NEWEST_ETCD_MINOR))
 }
 
 #[cfg(test)]

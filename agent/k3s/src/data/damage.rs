@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::damage::{DamageSeen, DamagedFile};
-use muster_core::types::Unread;
+use muster_core::types::{Known, Unread};
 use muster_sys::edge::fs::mounts::Mounts;
 use muster_sys::edge::fs::{self, FsError};
 use ring::digest::{Context, SHA256};
@@ -313,6 +313,21 @@ fn read_value(database: &Bolt, bucket: &str, key: &str) -> Result<Vec<u8>, BoltE
         })?;
     }
     Ok(found)
+}
+
+/// The minor version of the newest etcd that has run this server's data as a cluster, and so may have converted it.
+pub fn read_etcd_data_minor(paths: &Paths) -> Known<u32> {
+    let read_versions = |database: &Bolt| {
+        Ok([read_value(database, "cluster", "clusterVersion")?, read_value(database, "meta", "storageVersion")?])
+    };
+    let parse = |version: &Vec<u8>| std::str::from_utf8(version).ok()?.split('.').nth(1)?.parse().ok();
+    match query(&paths.data_dir.join(ETCD_DATABASE), read_versions) {
+        Ok(versions) => {
+            let newest = versions.iter().flatten().filter_map(parse).max();
+            newest.map_or_else(|| Known::unknown("etcd's database", "it has no version"), Known::Yes)
+        }
+        Err(unread) => Known::Unknown(unread),
+    }
 }
 
 /// Whether a database fails its check. A writer reuses old pages, so the answer counts only if nothing was

@@ -22,7 +22,7 @@ use std::time::Duration;
 use muster_core::config::{K3sSettings, Settings};
 use muster_core::decide::change::RENEW_BEFORE;
 use muster_core::decide::heal::ReleaseSeen;
-use muster_core::decide::release::{OwnRelease, choose, find_upgrade_request};
+use muster_core::decide::release::{OwnRelease, choose, find_own_halted_upgrade, find_upgrade_request};
 use muster_core::decide::suppliers::Suppliers;
 use muster_core::gossip::PeerView;
 use muster_core::k3s::K3sRole;
@@ -38,7 +38,7 @@ use muster_k3s::config::permanent::Permanent;
 use muster_k3s::config::spec::Passwords;
 use muster_k3s::config::started::Started;
 use muster_k3s::config::{conflicts, own, unreadable};
-use muster_k3s::data::damage::Scope;
+use muster_k3s::data::damage::{Scope, read_etcd_data_minor};
 use muster_k3s::data::data_mounts;
 use muster_k3s::data::discard::Discarder;
 use muster_k3s::facts::K3sFacts;
@@ -102,6 +102,8 @@ pub struct K3s {
     pub(super) restarted_at: Option<Instant>,
     /// The running release and the staged one.
     pub running: ReleaseSeen,
+    /// While the installed release has failed: the version of etcd's data on which the way back was decided.
+    etcd_data_minor: Option<Known<u32>>,
     /// The settings that have changed since k3s was started.
     pub(super) changed_settings: Vec<String>,
     /// A fingerprint of the binary and files that k3s would start with, and when it last changed.
@@ -152,6 +154,7 @@ impl K3s {
             file_sync: tasks::Probe::new(wake),
             file_check: tasks::Probe::new(wake),
             file_check_scope: None,
+            etcd_data_minor: None,
             write_test: tasks::Probe::new(wake),
             runtime_repair: repair::RuntimeRepair::new(&settings.run_dir, wake),
             is_healing_off: settings.healing.mode == muster_core::config::HealingMode::Off,
@@ -301,7 +304,13 @@ impl K3s {
         servers: usize,
         of_backup: Option<&str>,
     ) {
+        let failed_release = find_own_halted_upgrade(record, peers).map(|halted| &*halted.release);
+        let may_need_rollback = record.is_member_server() && failed_release.is_some() && failed_release == self.installed();
+        self.etcd_data_minor = may_need_rollback.then(|| self.read_etcd_data_minor());
+
+        let unread = || Known::unknown("etcd's data", "no release has failed");
         let here = OwnRelease {
+            etcd_data_minor: self.etcd_data_minor.clone().unwrap_or_else(unread),
             node,
             version: &self.settings.version,
             is_version_configured: self.settings.is_version_explicit,
@@ -314,6 +323,10 @@ impl K3s {
         let goal = choose(&here, record, peers);
         self.fetch.set_goal(goal);
         self.fetch.note_request(find_upgrade_request(record, peers));
+    }
+
+    fn read_etcd_data_minor(&self) -> Known<u32> {
+        if self.settings.datastore.is_some() { Known::Absent } else { read_etcd_data_minor(&self.paths) }
     }
 
     /// The servers that k3s on this agent knows.

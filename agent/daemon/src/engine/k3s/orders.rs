@@ -121,6 +121,15 @@ impl K3s {
         self.certificates = None;
         // Always reload, because Muster may have crashed between writing the unit and reloading it.
         self.init.reload().await?;
+        if upgrades && self.fetch.staged_release().is_some() && self.etcd_data_minor.is_some() {
+            // The failed release may convert the data until it has stopped.
+            self.forget_current_run();
+            self.init.stop(role.service(), STOP_TIMEOUT).await?;
+            if self.etcd_data_minor != Some(self.read_etcd_data_minor()) {
+                self.init.start(role.service()).await?;
+                return Ok(Outcome::Refused("the version of etcd's data has changed meanwhile".to_owned()));
+            }
+        }
         if upgrades && let Some(staged) = self.fetch.staged_release() {
             // The running release is saved for a rollback, unless an earlier replacement has already saved it.
             let to_save =

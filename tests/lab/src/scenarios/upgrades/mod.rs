@@ -4,6 +4,7 @@ pub(super) mod ageing;
 mod maintenance;
 pub(super) mod mixed;
 mod reboots;
+mod removed_flag;
 mod rollback;
 pub(super) mod upgrade;
 mod uplink;
@@ -12,6 +13,7 @@ use super::Scenario;
 
 pub(super) const FILES: &[&[Scenario]] = &[
     upgrade::SCENARIOS,
+    removed_flag::SCENARIOS,
     rollback::SCENARIOS,
     uplink::SCENARIOS,
     mixed::SCENARIOS,

@@ -100,6 +100,7 @@ fn a_new_server_takes_the_release_of_servers_that_are_still_on_trial() {
     let installed = Some(old);
     let here = OwnRelease {
         backup_release: None,
+        etcd_data_minor: crate::types::Known::unknown("etcd's data", "it was not read"),
         node: "node1",
         version: old,
         is_version_configured: false,

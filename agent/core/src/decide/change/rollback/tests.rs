@@ -90,3 +90,37 @@ fn a_release_is_not_blamed_while_changed_settings_may_be_the_cause() {
     (restart.settings.trial_started_at, restart.settings.runs_failed_settings) = (None, true);
     assert!(!has_unproven_release(&seen, &restart));
 }
+
+#[test]
+fn an_only_server_goes_back_to_an_older_etcd_unless_its_data_may_be_converted() {
+    use crate::decide::release::{BinaryGoal, OwnRelease, choose};
+    const BEFORE: &str = "v1.36.6+k3s1";
+    const FAILED: &str = "v1.37.2+k3s1";
+
+    let mut seen = all_ready(&settings(&[]));
+    let halted = Upgrade { release: FAILED.into(), ..wanted(&seen, 0, false) };
+    record(&mut seen).halted = Some(halted);
+    record(&mut seen).ran = Some(BEFORE.into());
+    view(&mut seen).peers.clear();
+    let goes_back = |seen: &Observed, etcd_data_minor| {
+        let here = OwnRelease {
+            node: "node1",
+            version: FAILED,
+            is_version_configured: true,
+            installed: Some(FAILED),
+            running: Some(FAILED),
+            known_servers: &[],
+            backup_release: None,
+            wanted_servers: 1,
+            etcd_data_minor,
+        };
+        let goal = choose(&here, &seen.record, &seen.peers);
+        assert!(!matches!(goal, BinaryGoal::Install(_)), "it could start before the data is read again");
+        goal == BinaryGoal::Prepare(BEFORE.into())
+    };
+
+    assert!(!goes_back(&seen, Known::Yes(6)), "the servers that are off may have a newer version");
+    record(&mut seen).voters.retain(|name, _| name == "node1");
+    assert!(goes_back(&seen, Known::Yes(6)) && goes_back(&seen, Known::Absent));
+    assert!(!goes_back(&seen, Known::Yes(7)) && !goes_back(&seen, Known::unknown("it", "unreadable")));
+}
