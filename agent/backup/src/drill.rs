@@ -177,11 +177,14 @@ pub async fn rehearse(
     if !changed.can_work_in_sandbox() {
         return Ok(None);
     }
-    let failure = compare_rehearsals(settings, Some(Backup { finder, id, peers: &[] }), init, rehearsals).await?;
+    let failure =
+        compare_rehearsals(settings, Some(Backup { finder, id, peers: &[] }), init, rehearsals).await?;
 
     // A new release may have removed a flag of the kubelet.
     match changed.kubelet_rehearsal() {
-        Some(kubelet) if failure.is_none() && changed.binary.is_some() => rehearse_kubelet(settings, init, &kubelet).await,
+        Some(kubelet) if failure.is_none() && changed.binary.is_some() => {
+            rehearse_kubelet(settings, init, &kubelet).await
+        }
         _ => Ok(failure),
     }
 }

@@ -91,19 +91,29 @@ impl Rehearsal {
 
     /// The rehearsal of another release with the current arguments of servers and agents. `of_kubelets` has those
     /// that the Nodes report, which include a pool's and a single machine's.
-    pub fn of_release(settings: &Settings, revision: &Revision, binary: PathBuf, of_kubelets: &[String]) -> Self {
+    pub fn of_release(
+        settings: &Settings,
+        revision: &Revision,
+        binary: PathBuf,
+        of_kubelets: &[String],
+    ) -> Self {
         let mut all = collect_arguments(settings.k3s.server_config.clone(), revision);
         let mut of_agents = collect_arguments(settings.k3s.agent_config.clone(), revision);
         for flag in [KUBELET, KUBE_PROXY] {
             add_missing(&mut all, flag, of_agents.remove(flag).unwrap_or_default());
         }
         let mut node_arguments = list_server_only_node_arguments(&all, &BTreeMap::new());
-        add_missing(&mut node_arguments, KUBELET, of_kubelets.iter().filter(|arg| is_only_parsed(arg)).cloned());
+        add_missing(
+            &mut node_arguments,
+            KUBELET,
+            of_kubelets.iter().filter(|arg| is_only_parsed(arg)).cloned(),
+        );
 
         let mut rehearsal = Self { binary: Some(binary), node_arguments, ..Self::of_arguments(all) };
         // The sandbox takes the encryption provider's file from the backup that it runs on.
-        let is_tried =
-            |name: &str| name.ends_with(PROVIDER) || name.starts_with(KUBELET) || name.starts_with(KUBE_PROXY);
+        let is_tried = |name: &str| {
+            name.ends_with(PROVIDER) || name.starts_with(KUBELET) || name.starts_with(KUBE_PROXY)
+        };
         rehearsal.skipped.retain(|name| !is_tried(name));
         rehearsal
     }
@@ -157,7 +167,8 @@ fn add_missing(all: &mut BTreeMap<String, Vec<String>>, flag: &str, more: impl I
 /// into its Node, so no other one may reach the sandbox.
 fn is_only_parsed(arg: &str) -> bool {
     let name = name(arg);
-    let is_plain = name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');
+    let is_plain =
+        name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');
     is_plain && !name.is_empty() && !name.starts_with("config") && name < SENTINEL_ARGUMENT
 }
 
@@ -280,7 +291,10 @@ mod tests {
         let release = Rehearsal::of_release(&settings, &Revision::default(), "/new/k3s".into(), &of_nodes);
 
         let kubelet = release.kubelet_rehearsal().unwrap();
-        assert_eq!(kubelet.arguments[KUBELET], ["max-pods=9", "feature-gates=A=true", "v=2", SENTINEL_ARGUMENT]);
+        assert_eq!(
+            kubelet.arguments[KUBELET],
+            ["max-pods=9", "feature-gates=A=true", "v=2", SENTINEL_ARGUMENT]
+        );
         assert_eq!(kubelet.binary, release.binary);
         assert_eq!(release.arguments[API_SERVER], ["feature-gates=A=true"]);
         assert!(release.skipped.is_empty());

@@ -82,7 +82,8 @@ const BIN_DIRS: [&str; 2] = ["/usr/local/bin", "/opt/bin"];
 /// Where a program of this name is, or will be installed.
 pub fn program(name: &str) -> PathBuf {
     let [usual, fallback] = BIN_DIRS.map(|directory| fs::on_host(directory).join(name));
-    let needs_fallback = fs::known_metadata(&usual).is_absent() && is_mounted_read_only(&fs::on_host(BIN_DIRS[0]));
+    let needs_fallback =
+        fs::known_metadata(&usual).is_absent() && is_mounted_read_only(&fs::on_host(BIN_DIRS[0]));
     if needs_fallback { fallback } else { usual }
 }
 

@@ -94,7 +94,8 @@ fn drop_quoted_objects(reason: &str) -> String {
 }
 
 fn mask_secrets(mut reason: String, manifest: &Path) -> String {
-    let text = fs::known_text(manifest).assume_absent("it was read just now, so it is not text").unwrap_or_default();
+    let text =
+        fs::known_text(manifest).assume_absent("it was read just now, so it is not text").unwrap_or_default();
     if may_hold_secret(&text) {
         for document in read_documents(&text).unwrap_or_default() {
             mask_values(&mut reason, &document);
@@ -171,11 +172,15 @@ mod tests {
 
     #[test]
     fn a_reason_quotes_no_secret() {
-        let secret = "apiVersion: v1\nkind: Secret\nmetadata: {name: database}\nstringData: {password: hunter2}";
+        let secret =
+            "apiVersion: v1\nkind: Secret\nmetadata: {name: database}\nstringData: {password: hunter2}";
         let (_root, listed) = with_files(&[("db.yaml", secret)]);
         let show = |reason| listed[0].find_reason(&build_round(&[("db.yaml", reason)])).unwrap();
 
-        assert_eq!(show("Secret database: Invalid value: hunter2: no"), "Secret database: Invalid value: ***: no");
+        assert_eq!(
+            show("Secret database: Invalid value: hunter2: no"),
+            "Secret database: Invalid value: ***: no"
+        );
         assert_eq!(show("patch: {\"data\":{\"password\":\"aHVudGVyMg==\"}}: no"), "patch: ...: no");
     }
 }

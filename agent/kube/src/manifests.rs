@@ -18,6 +18,9 @@ impl KubeReader<'_> {
     /// The SHA-256 of each manifest as k3s has last applied it, by the name of its Addon.
     pub async fn read_applied_checksums(&self) -> Result<BTreeMap<String, String>, KubeError> {
         let add_ons: Vec<Object<AddOnSpec>> = self.read_all(ADD_ONS).await?;
-        Ok(add_ons.into_iter().filter_map(|add_on| Some((add_on.metadata.name, add_on.spec.checksum?))).collect())
+        Ok(add_ons
+            .into_iter()
+            .filter_map(|add_on| Some((add_on.metadata.name, add_on.spec.checksum?)))
+            .collect())
     }
 }

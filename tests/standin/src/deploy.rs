@@ -94,7 +94,10 @@ async fn apply(store: &Store, add_on: &str, object: &Value) -> Result<(), String
 
     if group.contains('.') && !group.ends_with(".k8s.io") && !group.ends_with(".cattle.io") {
         let (definitions, _) = objects::list(store, &DEFINITIONS, "").await.map_err(describe)?;
-        if !definitions.iter().any(|crd| crd["spec"]["group"] == group && crd["spec"]["names"]["kind"] == kind) {
+        if !definitions
+            .iter()
+            .any(|crd| crd["spec"]["group"] == group && crd["spec"]["names"]["kind"] == kind)
+        {
             return Err("the server could not find the requested resource".to_owned());
         }
     }
@@ -104,7 +107,8 @@ async fn apply(store: &Store, add_on: &str, object: &Value) -> Result<(), String
         return Err(describe(Failure::new(422, cause)));
     }
 
-    let Some(resource) = resources::ALL.iter().find(|served| served.group == group && served.kind == kind) else {
+    let Some(resource) = resources::ALL.iter().find(|served| served.group == group && served.kind == kind)
+    else {
         return Ok(());
     };
     put(store, resource, namespace, object).await.map_err(describe)
@@ -118,7 +122,9 @@ async fn put(store: &Store, resource: &Resource, namespace: &str, object: &Value
         Ok(next)
     };
     match objects::change(store, resource, namespace, name, None, merge).await {
-        Err(failure) if failure.code == 404 => objects::create(store, resource, namespace, object.clone()).await.map(drop),
+        Err(failure) if failure.code == 404 => {
+            objects::create(store, resource, namespace, object.clone()).await.map(drop)
+        }
         changed => changed.map(drop),
     }
 }

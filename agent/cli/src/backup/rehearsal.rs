@@ -6,8 +6,8 @@ use muster_backup::{BackupDir, drill};
 use muster_client::cli::context::Invocation;
 use muster_client::cli::runtime;
 use muster_core::config::{K3sSettings, Settings};
-use muster_k3s::release::{Arch, archive};
 use muster_k3s::release::fetch::{self, RunBinary, WantedBinary};
+use muster_k3s::release::{Arch, archive};
 use muster_sys::edge::systemd;
 
 use super::{make_finder, make_manual_backup, refusal_if_external};

@@ -148,7 +148,8 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
     reserve_stdout(ctx);
     let (status, overview) = read_state(ctx)?;
     let stored = read_stored(ctx)?;
-    let (proposal, given_files) = make_proposal(ctx, &status, &overview, edit).map_err(add_nothing_changed)?;
+    let (proposal, given_files) =
+        make_proposal(ctx, &status, &overview, edit).map_err(add_nothing_changed)?;
     // An edit may change nothing only because a running rollout has the same values. That rollout may still be
     // rolled back, so such an edit must pass admission, too.
     if proposal.is_some() || stored.as_ref().is_some_and(Revisions::is_trying_new_settings) {
@@ -202,7 +203,11 @@ pub(super) fn back_up_result(ctx: &Invocation, settings: &Settings) {
 }
 
 /// It still awaits the manifests among `files`, or a command that has failed would pass when it is repeated.
-fn report_no_change(ctx: &Invocation, stored: Option<&Revisions>, files: &BTreeSet<String>) -> anyhow::Result<u8> {
+fn report_no_change(
+    ctx: &Invocation,
+    stored: Option<&Revisions>,
+    files: &BTreeSet<String>,
+) -> anyhow::Result<u8> {
     println!("{NO_CHANGE}");
     let id = OrderId::new(OrderKind::Revision, stored.map_or(0, |stored| stored.in_force().number));
     let is_running = stored.is_some_and(Revisions::is_trying_new_settings);
@@ -230,7 +235,12 @@ fn make_proposal(
     let checker =
         Checker { paths: &paths, env: Env::of_command(), flags: &ctx.flags, address: status.node.address };
 
-    let mut draft = Draft { checker: &checker, before: &before, revision: before.revision.clone(), given_files: BTreeSet::new() };
+    let mut draft = Draft {
+        checker: &checker,
+        before: &before,
+        revision: before.revision.clone(),
+        given_files: BTreeSet::new(),
+    };
     edit(&mut draft)?;
     let given_files = std::mem::take(&mut draft.given_files);
     let has_same_record = before.revision.described == draft.revision.described;

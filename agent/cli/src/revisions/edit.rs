@@ -255,7 +255,12 @@ mod tests {
     fn edit(server: &Server, edit: impl FnOnce(&mut Draft<'_>)) -> Revision {
         let checker = server.checker();
         let before = checker.load_with(&Revision::default()).unwrap();
-        let mut draft = Draft { checker: &checker, before: &before, revision: Revision::default(), given_files: BTreeSet::new() };
+        let mut draft = Draft {
+            checker: &checker,
+            before: &before,
+            revision: Revision::default(),
+            given_files: BTreeSet::new(),
+        };
         edit(&mut draft);
         draft.revision
     }

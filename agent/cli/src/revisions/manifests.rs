@@ -22,8 +22,13 @@ const SILENCE_LIMIT: Duration = PATIENCE.saturating_add(Duration::from_secs(60))
 
 /// Continues `done`, the receipt of a finished rollout, until k3s has applied the manifests among `files` or keeps
 /// rejecting one. The revision stays in either case, because taking a manifest back would not remove its objects.
-pub(super) fn await_manifests(ctx: &Invocation, files: &BTreeSet<String>, done: Answer) -> anyhow::Result<Answer> {
-    let is_manifest = |name: &&String| FileKind::of(name) == Some(FileKind::Manifest) && !name.ends_with(".skip");
+pub(super) fn await_manifests(
+    ctx: &Invocation,
+    files: &BTreeSet<String>,
+    done: Answer,
+) -> anyhow::Result<Answer> {
+    let is_manifest =
+        |name: &&String| FileKind::of(name) == Some(FileKind::Manifest) && !name.ends_with(".skip");
     let names = Vec::from_iter(files.iter().filter(is_manifest).map(String::as_str));
     if names.is_empty() || !done.is_done() {
         return Ok(done);
@@ -74,15 +79,18 @@ fn judge(
         (Some(rejection), _) if rejection.is_lasting() => {
             Blocker::from_reason(Cause::Failed, &rejection.describe()).needing_person()
         }
-        (Some(rejection), _) => Blocker::new(Cause::Machine, &*rejection.describe().detail)
-            .with_advice("k3s tries again for up to 10 minutes, because another manifest may install what it needs"),
+        (Some(rejection), _) => Blocker::new(Cause::Machine, &*rejection.describe().detail).with_advice(
+            "k3s tries again for up to 10 minutes, because another manifest may install what it needs",
+        ),
         (None, Err(cause)) => {
             Blocker::new(Cause::Machine, format!("cannot tell whether k3s has applied {first}: {cause:#}"))
                 .with_advice("the revision is in force. See muster why")
         }
         (None, Ok(_)) if waited < SILENCE_LIMIT => return (State::Running, steps),
-        (None, Ok(_)) => Blocker::new(Cause::Failed, format!("k3s has not applied {first}, and logs no reason"))
-            .with_advice("the revision is in force. See kubectl -n kube-system describe addons"),
+        (None, Ok(_)) => {
+            Blocker::new(Cause::Failed, format!("k3s has not applied {first}, and logs no reason"))
+                .with_advice("the revision is in force. See kubectl -n kube-system describe addons")
+        }
     };
     let needs_person = blocker.needs_person || waited >= SILENCE_LIMIT;
     (State::Waiting(Blocker { needs_person, ..blocker }), steps)
@@ -95,7 +103,11 @@ mod tests {
     const OWN: &str = "manifests/own.yaml";
 
     /// Whether the command fails. `None` if it is done.
-    fn fails(pending: anyhow::Result<Vec<String>>, rejections: &[Rejection], waited: Duration) -> Option<bool> {
+    fn fails(
+        pending: anyhow::Result<Vec<String>>,
+        rejections: &[Rejection],
+        waited: Duration,
+    ) -> Option<bool> {
         let (state, _) = judge(&[OWN], pending, rejections, waited);
         (state != State::Done).then(|| state.blocker().is_some_and(|blocker| blocker.needs_person))
     }

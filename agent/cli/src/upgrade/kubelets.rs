@@ -28,7 +28,8 @@ impl KubeletArguments {
             let Some(flags) = K3sFlags::of(node) else { continue };
             for argument in flags.values("kubelet-arg") {
                 let name = argument.trim_start_matches('-').split('=').next().unwrap_or_default();
-                let entry = by_name.entry(name.to_owned()).or_insert_with(|| (argument.clone(), BTreeSet::new()));
+                let entry =
+                    by_name.entry(name.to_owned()).or_insert_with(|| (argument.clone(), BTreeSet::new()));
                 entry.1.insert(node.name.clone());
             }
         }

@@ -183,7 +183,8 @@ pub fn may_roll_back(
 /// Whether a release's etcd is at least as new as data that is marked with this minor version.
 pub fn can_open_etcd_data(release: &str, data_minor: u32) -> bool {
     // A release that is newer than this program has at least the newest etcd that it knows.
-    Release::parse(release).is_some_and(|release| data_minor <= release.etcd_minor().unwrap_or(NEWEST_ETCD_MINOR))
+    Release::parse(release)
+        .is_some_and(|release| data_minor <= release.etcd_minor().unwrap_or(NEWEST_ETCD_MINOR))
 }
 
 #[cfg(test)]

@@ -100,7 +100,8 @@ impl Driver for UpgradeDriver {
         K3sUpgrade {
             etcd_minor_version: context.health.etcd_version(now),
             unfit_reason: host_blocker.or(crd_blocker),
-            has_old_cgroups: self.has_cgroup_v1 && context.host_profile().is_some_and(|host| !host.tolerates_cgroup_v1()),
+            has_old_cgroups: self.has_cgroup_v1
+                && context.host_profile().is_some_and(|host| !host.tolerates_cgroup_v1()),
             images_release,
             is_fetching_images: self.images.is_in_first_attempt(),
             due_image_fetch,

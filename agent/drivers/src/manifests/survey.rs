@@ -53,7 +53,8 @@ impl Survey {
 
         let now = clock::now();
         self.streaks.retain(|name, streak| {
-            let is_unchanged = files.iter().any(|file| file.name == *name && file.checksum == streak.checksum);
+            let is_unchanged =
+                files.iter().any(|file| file.name == *name && file.checksum == streak.checksum);
             is_unchanged && now - streak.latest_at < FORGET_AFTER
         });
         let log = init.tail(K3sRole::Server.service(), LOG_LINES).await.into_result()?.unwrap_or_default();

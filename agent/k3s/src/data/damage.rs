@@ -318,7 +318,10 @@ fn read_value(database: &Bolt, bucket: &str, key: &str) -> Result<Vec<u8>, BoltE
 /// The minor version of the newest etcd that has run this server's data as a cluster, and so may have converted it.
 pub fn read_etcd_data_minor(paths: &Paths) -> Known<u32> {
     let read_versions = |database: &Bolt| {
-        Ok([read_value(database, "cluster", "clusterVersion")?, read_value(database, "meta", "storageVersion")?])
+        Ok([
+            read_value(database, "cluster", "clusterVersion")?,
+            read_value(database, "meta", "storageVersion")?,
+        ])
     };
     let parse = |version: &Vec<u8>| std::str::from_utf8(version).ok()?.split('.').nth(1)?.parse().ok();
     match query(&paths.data_dir.join(ETCD_DATABASE), read_versions) {

@@ -99,7 +99,11 @@ pub async fn stage(
 
 /// Fails if this machine takes its images from an archive, and neither has that of `settings.version` nor finds it
 /// in a source. It downloads only checksum files.
-pub async fn check_available(settings: &K3sSettings, binary_sum: &str, data_dir: &Path) -> anyhow::Result<()> {
+pub async fn check_available(
+    settings: &K3sSettings,
+    binary_sum: &str,
+    data_dir: &Path,
+) -> anyhow::Result<()> {
     let release = &settings.version;
     let here = names(data_dir).into_result()?.unwrap_or_default();
     if here.is_empty() || here.iter().any(|name| is_of_release(name, release)) {
@@ -111,8 +115,7 @@ pub async fn check_available(settings: &K3sSettings, binary_sum: &str, data_dir:
         let Ok(binary) = plan_download(source, super::is_directory(source), settings, arch) else { continue };
         let Ok(sums) = read_trusted_sums(&binary, settings, binary_sum).await else { continue };
         let is_offered = |name: &String| {
-            let is_missing =
-                matches!(binary.artefact.beside(name), Location::File(path) if fs::known_file(&path).is_absent());
+            let is_missing = matches!(binary.artefact.beside(name), Location::File(path) if fs::known_file(&path).is_absent());
             !is_missing && find_listed_checksum(&sums, &[name]).is_some_and(|sum| sum.as_str() != binary_sum)
         };
         if file_names(arch).iter().any(is_offered) {

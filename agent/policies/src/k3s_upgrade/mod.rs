@@ -71,7 +71,11 @@ impl Feature for K3sUpgrade {
     }
 
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
-        Some(ClaimPart::K3sUpgrade { images: seen.own.images_release.clone(), etcd: etcd_claim(seen), old_cgroups: seen.own.has_old_cgroups })
+        Some(ClaimPart::K3sUpgrade {
+            images: seen.own.images_release.clone(),
+            etcd: etcd_claim(seen),
+            old_cgroups: seen.own.has_old_cgroups,
+        })
     }
 
     fn show(seen: View<'_, Self>, status: &mut Status) {

@@ -45,14 +45,16 @@ impl Rejection {
 /// Whether the reason shows that only another file can help. That is not so for a custom resource, whose schema a
 /// chart may be about to upgrade.
 fn is_fault_of_file(reason: &str) -> bool {
-    const FAULTS: [&str; 4] = [" is invalid: ", " cannot be handled as ", "error converting YAML", "' is missing in "];
+    const FAULTS: [&str; 4] =
+        [" is invalid: ", " cannot be handled as ", "error converting YAML", "' is missing in "];
 
     // k3s names each object's type as in `apps/v1, Kind=Deployment`.
     let mut groups = reason.match_indices(", Kind=").filter_map(|(at, _)| {
         let (group, _version) = reason[..at].rsplit(' ').next()?.split_once('/')?;
         Some(group)
     });
-    let is_custom = |group: &str| group.contains('.') && (!group.ends_with(".k8s.io") || group.starts_with("gateway."));
+    let is_custom =
+        |group: &str| group.contains('.') && (!group.ends_with(".k8s.io") || group.starts_with("gateway."));
     FAULTS.iter().any(|fault| reason.contains(fault)) && !groups.any(is_custom)
 }
 
@@ -89,7 +91,8 @@ mod tests {
     #[test]
     fn an_invalid_object_counts_from_its_second_rejection() {
         for kind in ["/v1, Kind=LimitRange", "networking.k8s.io/v1, Kind=Ingress"] {
-            let reason = format!("failed to create default/a {kind} for  kube-system/a: \"a\" is invalid: spec");
+            let reason =
+                format!("failed to create default/a {kind} for  kube-system/a: \"a\" is invalid: spec");
             assert!(!lasts(&reason, 0) && lasts(&reason, 15), "{kind}");
         }
     }

@@ -54,7 +54,12 @@ pub const ADD_ONS: Resource =
     Resource { group: "k3s.cattle.io", ..core("addons", "Addon", true, "k3s.cattle.io/addons") };
 pub const DEFINITIONS: Resource = Resource {
     group: "apiextensions.k8s.io",
-    ..core("customresourcedefinitions", "CustomResourceDefinition", false, "apiextensions.k8s.io/customresourcedefinitions")
+    ..core(
+        "customresourcedefinitions",
+        "CustomResourceDefinition",
+        false,
+        "apiextensions.k8s.io/customresourcedefinitions",
+    )
 };
 
 pub const POLICIES: Resource = Resource {

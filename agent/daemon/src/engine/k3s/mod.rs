@@ -10,10 +10,10 @@ mod seen;
 mod sharing;
 pub(super) mod supervisors;
 mod sync;
-mod write_test;
 #[cfg(any(test, feature = "testing"))]
 #[allow(dead_code, clippy::unwrap_used, clippy::disallowed_methods, reason = "only tests use it")]
 pub(super) mod testing;
+mod write_test;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -305,7 +305,8 @@ impl K3s {
         of_backup: Option<&str>,
     ) {
         let failed_release = find_own_halted_upgrade(record, peers).map(|halted| &*halted.release);
-        let may_need_rollback = record.is_member_server() && failed_release.is_some() && failed_release == self.installed();
+        let may_need_rollback =
+            record.is_member_server() && failed_release.is_some() && failed_release == self.installed();
         self.etcd_data_minor = may_need_rollback.then(|| self.read_etcd_data_minor());
 
         let unread = || Known::unknown("etcd's data", "no release has failed");

@@ -25,7 +25,9 @@ fn refuse_writes(ctx: &mut Context) -> Result<()> {
 
     std::fs::write(format!("/sys/fs/ext4/{device}/trigger_fs_error"), "lab")?;
     ensure!(spare.shell("touch /var/lib/rancher/k3s/probe").is_err(), "the disk still takes writes");
-    ctx.until("the spare reports its disk", 60, || Ok(read_health()?.contains("disk-failing").then_some(())))?;
+    ctx.until("the spare reports its disk", 60, || {
+        Ok(read_health()?.contains("disk-failing").then_some(()))
+    })?;
 
     let doctor = spare.shell("muster doctor --output json; true")?;
     let diagnosis: serde_json::Value = serde_json::from_str(&doctor)?;
@@ -37,7 +39,10 @@ fn refuse_writes(ctx: &mut Context) -> Result<()> {
 fn move_data_to_ext4(agent: &Host) -> Result<String> {
     let image = tempfile::NamedTempFile::new_in("/var/tmp")?;
     image.as_file().set_len(SIZE_BYTES)?;
-    Run::new("mkfs.ext4").args(["-q", "-E", "lazy_itable_init=1,lazy_journal_init=1"]).arg(image.path()).ok()?;
+    Run::new("mkfs.ext4")
+        .args(["-q", "-E", "lazy_itable_init=1,lazy_journal_init=1"])
+        .arg(image.path())
+        .ok()?;
     let device = Run::new("losetup").args(["--find", "--show"]).arg(image.path()).ok()?;
     let device = device.trim();
     let name = device.trim_start_matches("/dev/");

@@ -8,5 +8,10 @@ mod unreadable;
 
 use super::Scenario;
 
-pub(super) const FILES: &[&[Scenario]] =
-    &[damage::SCENARIOS, damage_live::SCENARIOS, disk_error::SCENARIOS, cuts::SCENARIOS, unreadable::SCENARIOS];
+pub(super) const FILES: &[&[Scenario]] = &[
+    damage::SCENARIOS,
+    damage_live::SCENARIOS,
+    disk_error::SCENARIOS,
+    cuts::SCENARIOS,
+    unreadable::SCENARIOS,
+];

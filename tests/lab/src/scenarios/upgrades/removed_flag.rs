@@ -18,11 +18,19 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "a dry run passes if the release knows every kubelet's flags, and names an agent whose flag it has removed",
         check_flags,
     ),
-    Scenario::new("upgrade-only-server", "an only server goes back from a release that fails before etcd starts", go_back)
-        .stand_in_only(NO_SUCH_RELEASE),
-    Scenario::new("upgrade-converted", "an only server keeps a failed release whose etcd has converted the data", stay)
-        .long()
-        .stand_in_only(NO_SUCH_RELEASE),
+    Scenario::new(
+        "upgrade-only-server",
+        "an only server goes back from a release that fails before etcd starts",
+        go_back,
+    )
+    .stand_in_only(NO_SUCH_RELEASE),
+    Scenario::new(
+        "upgrade-converted",
+        "an only server keeps a failed release whose etcd has converted the data",
+        stay,
+    )
+    .long()
+    .stand_in_only(NO_SUCH_RELEASE),
 ];
 
 const RELEASE: &str = "v1.37.2+k3s1";
