@@ -2,16 +2,13 @@
 
 use std::path::Path;
 
-use crate::{Cgroups, HostRequirements, Tree, plan, probe};
+use muster_core::types::Known;
 
-/// Whether the kubelet of this release refuses cgroup version 1, unless it has `failCgroupV1: false`.
-pub fn refuses_cgroup_v1(release: &str) -> bool {
-    plan::minor(release).is_some_and(|minor| minor >= 35)
-}
+use crate::{Cgroups, HostRequirements, Tree, probe};
 
 /// Whether the host under this root has booted with cgroup version 1.
 pub fn has_cgroup_v1(root: &Path) -> bool {
-    matches!(probe::live::cgroups(&Tree::new(root)), muster_core::types::Known::Yes(Cgroups::V1(_)))
+    matches!(probe::live::cgroups(&Tree::new(root)), Known::Yes(Cgroups::V1(_)))
 }
 
 impl HostRequirements {

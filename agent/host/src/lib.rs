@@ -53,7 +53,7 @@ pub mod testing;
 mod tests;
 
 pub use apply::{PreparationResult, StepOutcome, StepReport, apply, prepare};
-pub use cgroup_version::{has_cgroup_v1, refuses_cgroup_v1};
+pub use cgroup_version::has_cgroup_v1;
 pub use clock::read_clock_sync;
 pub use content::{Content, FileState};
 pub use doctor::{Diagnosis, Identity, SuitableRole, diagnose, render_diagnosis};
@@ -75,7 +75,7 @@ pub use machine::{LocalMachine, Machine};
 pub use measure::{MachineMeasurements, class, measure};
 pub use plan::{
     HostAct, HostFinding, HostPlan, HostRequirements, HostStep, HostVerdict, RowState, plan,
-    warn_of_small_mtu,
+    refuses_cgroup_v1, warn_of_small_mtu,
 };
 pub use ports::{OpenPorts, PEER_PORTS, PORTS, Port, document_ports};
 pub use probe::{container, find_socket_owners, k3s_process, probe_as, probe_with, upstream_name_servers};

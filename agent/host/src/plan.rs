@@ -318,7 +318,12 @@ fn minor_and_patch(version: &str) -> Option<(u32, u32)> {
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
-pub(crate) fn minor(version: &str) -> Option<u32> {
+/// Whether the kubelet of this release refuses cgroup version 1, unless it has `failCgroupV1: false`.
+pub fn refuses_cgroup_v1(release: &str) -> bool {
+    minor(release).is_some_and(|minor| minor >= 35)
+}
+
+fn minor(version: &str) -> Option<u32> {
     Some(minor_and_patch(version)?.0)
 }
 

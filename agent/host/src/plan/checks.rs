@@ -313,7 +313,7 @@ fn controllers(live: &LiveFacts) -> RowResult {
 fn cgroup_version(live: &LiveFacts, wanted: &HostRequirements) -> RowResult {
     match (&live.cgroups, minor(&wanted.k3s_version)) {
         (Known::Yes(Cgroups::V2(_)), _) => RowResult::ok("version 2"),
-        (Known::Yes(Cgroups::V1(_)), Some(_)) if !crate::refuses_cgroup_v1(&wanted.k3s_version) => {
+        (Known::Yes(Cgroups::V1(_)), Some(_)) if !super::refuses_cgroup_v1(&wanted.k3s_version) => {
             RowResult::ok("version 1, which this k3s still takes")
         }
         (Known::Yes(Cgroups::V1(_)), Some(minor)) => RowResult::missing(
