@@ -186,7 +186,12 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
 }
 
 /// Finishes a change or an undo that was submitted before the connection was lost.
-pub(crate) fn resume(ctx: &Invocation, change: &Revisions, files: &BTreeSet<String>, no_wait: bool) -> anyhow::Result<u8> {
+pub(crate) fn resume(
+    ctx: &Invocation,
+    change: &Revisions,
+    files: &BTreeSet<String>,
+    no_wait: bool,
+) -> anyhow::Result<u8> {
     let code = resume_rollout(ctx, change, files, no_wait)?;
     if code == DONE && !no_wait {
         back_up_result(ctx, &ctx.settings()?);

@@ -86,14 +86,24 @@ pub(super) fn collect_votes(ctx: &Invocation, proposal: &Revisions) -> anyhow::R
 
 /// Submits a change of the settings in force, and follows the rollout until every live machine has it, and k3s
 /// has applied the manifests among `files`.
-pub(super) fn roll_out(ctx: &Invocation, change: &Revisions, files: &BTreeSet<String>, no_wait: bool) -> anyhow::Result<u8> {
+pub(super) fn roll_out(
+    ctx: &Invocation,
+    change: &Revisions,
+    files: &BTreeSet<String>,
+    no_wait: bool,
+) -> anyhow::Result<u8> {
     submit(ctx, change)?;
     follow_rollout(ctx, change, files, no_wait)
 }
 
 /// Follows a change again after this server's reboot. The service does not keep a change that it has postponed, so
 /// that one is submitted again. Its stamp is the same, so it cannot be applied twice.
-pub(super) fn resume_rollout(ctx: &Invocation, change: &Revisions, files: &BTreeSet<String>, no_wait: bool) -> anyhow::Result<u8> {
+pub(super) fn resume_rollout(
+    ctx: &Invocation,
+    change: &Revisions,
+    files: &BTreeSet<String>,
+    no_wait: bool,
+) -> anyhow::Result<u8> {
     let is_unsaved = read_stored(ctx)?.is_none_or(|saved| saved.stamp < change.stamp);
     if is_unsaved && fs::known_there(&REQUEST.path(&ctx.state_dir())).is_absent() {
         submit(ctx, change)?;
@@ -101,7 +111,12 @@ pub(super) fn resume_rollout(ctx: &Invocation, change: &Revisions, files: &BTree
     follow_rollout(ctx, change, files, no_wait)
 }
 
-fn follow_rollout(ctx: &Invocation, change: &Revisions, files: &BTreeSet<String>, no_wait: bool) -> anyhow::Result<u8> {
+fn follow_rollout(
+    ctx: &Invocation,
+    change: &Revisions,
+    files: &BTreeSet<String>,
+    no_wait: bool,
+) -> anyhow::Result<u8> {
     Ticket::Revision { change: Box::new(change.clone()), files: files.clone(), no_wait }.hand_out(ctx);
     let mut answer = follow_change(ctx, change, None, &|snapshot| snapshot.derive_receipt(no_wait))?;
 
