@@ -14,6 +14,7 @@ use muster_policies::manifests::{PATIENCE, Rejection};
 use muster_sys::edge::http::Http;
 use muster_sys::edge::{clock, systemd};
 
+use crate::local_k3s::LocalK3s;
 use crate::recover::destroyed::ready_api;
 
 const READ_INTERVAL: Duration = Duration::from_secs(2);

@@ -11,7 +11,6 @@ use muster_kube::KubeReader;
 use muster_policies::manifests::Rejection;
 use muster_sys::edge::clock;
 use muster_sys::edge::systemd::Init;
-use muster_sys::edge::task::try_blocking;
 
 const LOG_LINES: usize = 1_000;
 /// A rejection that k3s has not repeated for this long is over. A round takes minutes if webhooks time out.
@@ -41,7 +40,7 @@ impl Survey {
         paths: &Paths,
     ) -> anyhow::Result<Vec<String>> {
         let paths = paths.clone();
-        let mut files = try_blocking(move || manifests::list(&paths)).await??;
+        let mut files = tokio::task::spawn_blocking(move || manifests::list(&paths)).await??;
         if !files.is_empty() {
             let applied = api.read_applied_checksums().await?;
             files.retain(|file| applied.get(&file.add_on) != Some(&file.checksum));

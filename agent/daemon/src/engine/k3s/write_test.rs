@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use muster_k3s::data::writes::find_write_failure;
-use muster_sys::edge::task::try_blocking;
 
 use crate::engine::tasks::{Output, Sensor};
 
@@ -25,7 +24,7 @@ impl Sensor for WriteTest {
 
     async fn read(&mut self, output: &Output<bool>) -> Duration {
         let directory = self.0.clone();
-        if let Ok(failure) = try_blocking(move || find_write_failure(&directory)).await {
+        if let Ok(failure) = tokio::task::spawn_blocking(move || find_write_failure(&directory)).await {
             output.publish(failure.is_some());
         }
         INTERVAL
