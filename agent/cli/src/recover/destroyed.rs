@@ -15,7 +15,7 @@ use muster_core::types::labels::DESTROYED;
 use muster_core::types::{Known, format_duration};
 use muster_kube::KubeApi;
 use muster_sys::edge::http::Http;
-use muster_sys::edge::task::Runtime;
+use tokio::runtime::Runtime;
 
 use super::RecoverArgs;
 use crate::local_k3s::LocalK3s;
