@@ -41,7 +41,7 @@ pub(crate) fn rehearse(
 ) -> anyhow::Result<()> {
     if !rehearsal.skipped.is_empty() {
         paragraph!(
-            "The sandbox runs no pods, and has neither this machine's files nor its network, so it cannot try \
+            "The sandbox runs no kubelet, and has neither this machine's files nor its network, so it cannot try \
              these: {}. They are tested on the first server.",
             rehearsal.skipped.join(", ")
         );
