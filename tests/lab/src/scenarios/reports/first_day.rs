@@ -119,19 +119,18 @@ fn boot_too_many(ctx: &mut Context) -> Result<()> {
 
 fn copy_one_name(ctx: &mut Context) -> Result<()> {
     const K3S_CONFIG: &str = "/etc/rancher/k3s/config.yaml";
-    let mut lab = ctx.cluster().unwatched().file(K3S_CONFIG, "node-name: node1\n").up()?;
+    let mut lab = ctx.cluster().unwatched().up()?;
     let server = lab.hosts[0].clone();
     server.write("/root/cluster.toml", "[pools.web]\n")?;
+    server.write("/root/config.yaml", "node-name: node1\n")?;
 
     let command = "muster user-data --token-file /root/token --settings /root/cluster.toml";
-    for (options, cause) in
-        [(format!("--file {K3S_CONFIG}"), "node-name"), ("--pool wbe".to_owned(), "no pool wbe")]
-    {
+    for (options, cause) in [("--file /root/config.yaml", "node-name"), ("--pool wbe", "no pool wbe")] {
         let said = server.refuses(&format!("{command} {options}"))?;
         ensure!(said.contains(cause) && !said.contains("#cloud-config"), "{said}");
     }
     let alone = format!("--servers 1 --founders {} --pool web", server.address());
-    server.shell(&format!("{command} --file {K3S_CONFIG} {alone} | grep -q {K3S_CONFIG}"))?;
+    server.shell(&format!("{command} --file /root/config.yaml {alone} | grep -q {K3S_CONFIG}"))?;
 
     let twin = ctx.add_host(&mut lab, 2, "node2")?;
     twin.write(K3S_CONFIG, "node-name: node1\n")?;
