@@ -117,6 +117,9 @@ fn copy_boots(ctx: &mut Context) -> Result<()> {
 
     original.start()?;
     keeps_address(ctx, &original)?;
+    // The drill could write to the bucket, and only an operator knows that it is over. This is Muster's advice.
+    await_note(ctx, &original, "store-shared")?;
+    bucket.keys().iter().filter(|key| key.ends_with("/alive")).for_each(|key| bucket.delete(key));
     let only_original = lab.part(std::slice::from_ref(&original));
     kept(ctx, &only_original, &bucket, &original)?;
 
