@@ -28,7 +28,8 @@ fn rejecting(reason: &'static str) -> World {
 impl Story for World {
     type Driver = super::ManifestDriver;
     const STEPS: &[Expected] = &[];
-    const BEST_EFFORT: &[&str] = &["run journalctl"];
+    /// Its only call reads the journal. That has a time in its arguments, so its name is hidden.
+    const BEST_EFFORT: &[&str] = &["*"];
 
     fn list() -> Vec<Self> {
         vec![rejecting(INVALID)]
