@@ -8,14 +8,29 @@ use crate::scenarios::Scenario;
 use crate::scenarios::context::Context;
 use crate::scenarios::machine::firewall::hand;
 
-pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "ssh",
-    "commands with --ssh carry their files, and a change outlasts its connection",
-    through_ssh,
-)];
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "ssh",
+        "commands with --ssh carry their files, and a change outlasts its connection",
+        through_ssh,
+    ),
+    Scenario::new(
+        "ssh-resumes",
+        "commands with --ssh are killed on the machine as they begin to wait; each ends with its result, and acts once",
+        resume_commands,
+    ),
+];
 
 /// As under sshd, the command has another directory, and is not a child that ends with the client.
 const SSH: &str = "#!/bin/sh\nfor last; do :; done\ncd / && setsid --wait sh -c \"$last\"\n";
+/// If `/root/cut` exists, this kills the command as a shutdown would, as soon as it has handed out its ticket.
+const CUTTING_SSH: &str = r#"#!/bin/sh
+for last; do :; done
+cd /
+rm /root/cut 2>/dev/null || exec sh -c "$last"
+setsid sh -c 'echo $$ >/root/relay; exec sh -c "$0"' "$last" | { sed -u '/\x00/q'; kill -KILL -$(cat /root/relay); }
+exit 255
+"#;
 const MANIFEST: &str = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: by-ssh, namespace: default}\n";
 
 /// The user that cloud-init creates on Debian.
@@ -70,4 +85,36 @@ fn through_ssh(ctx: &mut Context) -> Result<()> {
     ctx.until("no file of a command is left", 90, || {
         Ok((!server.shell("ls /var/lib/muster")?.contains("ssh-")).then_some(()))
     })
+}
+
+fn resume_commands(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(1).unwatched().up()?;
+    let server = &lab.hosts[0];
+    server.write_mode("/usr/local/bin/ssh", CUTTING_SSH, 0o755)?;
+    server.write("/root/by-ssh.yaml", MANIFEST)?;
+    let run = |command: &str| {
+        let line = format!("cd /root; touch cut; muster --ssh me@server {command}");
+        let done = server.inside(&["sh", "-c", &line], ctx.limit(180))?;
+        let has_resumed = done.stderr.contains("this command reconnects");
+        ensure!(done.success() && has_resumed, "{command}: {}\n{}{}", done.status, done.stdout, done.stderr);
+        Ok(done.stdout)
+    };
+
+    run("health --ready --wait 60")?;
+    let receipt: serde_json::Value =
+        serde_json::from_str(&run("config put by-ssh.yaml --yes --output json")?)?;
+    ensure!(receipt["state"] == "done", "the change has not ended: {receipt}");
+    let history = server.shell("muster config history")?;
+    ensure!(history.matches("by-ssh.yaml").count() == 1, "the change was not made once: {history}");
+
+    let old = server.shell("muster token show")?;
+    let printed = run("token rotate --keep-passwords")?;
+    ensure!(
+        printed != old && printed == server.shell("muster token show")?,
+        "the printed token is not in force"
+    );
+
+    run("pause --for 1h")?;
+    ensure!(server.status().is_some_and(|status| status.paused().is_some()), "the cluster is not paused");
+    Ok(())
 }
