@@ -133,6 +133,7 @@ fn copy_one_name(ctx: &mut Context) -> Result<()> {
     server.shell(&format!("{command} --file /root/config.yaml {alone} | grep -q {K3S_CONFIG}"))?;
 
     let twin = ctx.add_host(&mut lab, 2, "node2")?;
+    twin.write("/etc/muster/conf.d/60-role.toml", "role = 'agent'\n")?;
     twin.write(K3S_CONFIG, "node-name: node1\n")?;
     twin.start()?;
     let why = ctx.says(&twin, "duplicate-name", 60)?;
