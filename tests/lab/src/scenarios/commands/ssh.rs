@@ -115,6 +115,6 @@ fn resume_commands(ctx: &mut Context) -> Result<()> {
     );
 
     run("pause --for 1h")?;
-    ensure!(server.status().is_some_and(|status| status.paused().is_some()), "the cluster is not paused");
+    ensure!(server.shell("muster resume")?.contains("The pause has ended"), "the cluster was not paused");
     Ok(())
 }
