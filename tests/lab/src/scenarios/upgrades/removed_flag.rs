@@ -44,10 +44,12 @@ fn check_flags(ctx: &mut Context) -> Result<()> {
     let server = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?;
     let flagged = lab.hosts.iter().find(|host| role(host) == "agent").unwrap_or(server);
     flagged.write(DROP_IN, FLAG)?;
-    flagged.shell("systemctl try-restart k3s-agent || systemctl try-restart k3s")?;
-    if !server.real {
-        wait_for(ctx, server, "kubectl get nodes -o json | grep -q max-pods=99", 60)?;
+    flagged.shell(if server.real { "systemctl restart k3s" } else { "systemctl restart k3s-agent" })?;
+    if server.real {
+        // The real release may be newer than the one that this scenario tries.
+        server.shell("sed -i '/^version/d' /etc/muster/muster.toml && systemctl restart muster")?;
     }
+    wait_for(ctx, server, "kubectl get nodes -o json | grep -q max-pods=99", 60)?;
     ctx.formed(&lab, &lab.hosts, 1, 60)?;
 
     let dry_run = |ctx: &Context| -> Result<String> {
@@ -59,7 +61,11 @@ fn check_flags(ctx: &mut Context) -> Result<()> {
     let said = dry_run(ctx)?;
     ensure!(said.ends_with("exit 0"), "{said}");
     if server.real {
-        ctx.skip("the removed flag in upgrade-dry-run", NO_SUCH_RELEASE);
+        // Kubernetes has removed this flag in v1.27. No agent runs here, so only the rehearsal meets it.
+        let for_agents = "[k3s.agent-config]\nkubelet-arg = [\"container-runtime=remote\"]\n";
+        server.write("/etc/muster/conf.d/80-agents.toml", for_agents)?;
+        let said = dry_run(ctx)?;
+        ensure!(said.ends_with("exit 1") && said.contains("unknown flag: --container-runtime"), "{said}");
         return Ok(());
     }
 
