@@ -44,7 +44,7 @@ pub(super) fn await_manifests(
     let mut read_at = began;
     let mut receipt = Receipt::new(done.receipt.id.clone(), State::Running);
 
-    follow_order(ctx, Follow { prints_receipt: false, ..Follow::default() }, &mut |_| {
+    let mut answer = follow_order(ctx, Follow { prints_receipt: false, ..Follow::default() }, &mut |_| {
         if clock::now() >= read_at {
             let pending = runtime.block_on(async {
                 let api = ready_api(ctx, &http).await.context("the API of this server takes no requests")?;
@@ -52,12 +52,13 @@ pub(super) fn await_manifests(
             });
             read_at = clock::now() + READ_INTERVAL;
 
-            let (state, steps) = judge(&names, pending, &survey.list_rejections(), clock::now() - began);
-            receipt.state = state;
-            receipt.steps = [done.receipt.steps.clone(), steps].concat();
+            (receipt.state, receipt.steps) =
+                judge(&names, pending, &survey.list_rejections(), clock::now() - began);
         }
         receipt.clone()
-    })
+    })?;
+    answer.receipt.steps = [done.receipt.steps, answer.receipt.steps].concat();
+    Ok(answer)
 }
 
 /// `pending` names all manifests that k3s has not applied, also those that are not part of this change.
