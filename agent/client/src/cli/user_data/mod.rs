@@ -139,7 +139,9 @@ pub fn print_user_data(ctx: &Invocation, args: &UserDataArgs) -> anyhow::Result<
 
 /// Whether the file is earlier user-data. It stays if the token's file is lost, as it may have the only copy.
 fn may_replace(file: &Path, flags: &Flags) -> bool {
-    let has_token = |path: &Path| is_stream(path) || fs::known_there(path).yes().is_some();
+    let has_token = |path: &Path| {
+        is_stream(path) || fs::known_there(path).assume_absent("the user-data then stays").is_some()
+    };
     let head = format!("#cloud-config\n# {COMMENT}\n");
     flags.token_file.as_deref().map(Path::new).is_some_and(has_token)
         && fs::known_text(file).map(Zeroizing::new).yes().is_some_and(|text| text.starts_with(&head))
