@@ -55,7 +55,9 @@ fn servers(lab: &Lab) -> Vec<Host> {
 fn begin(host: &Host, command: &str) -> Result<()> {
     let unit =
         "systemd-run --quiet --collect --unit=drill --property=StandardOutput=truncate:/root/drill.json";
-    host.shell(&format!("{unit} muster drill {command} --yes --output json")).map(drop)
+    // systemd would otherwise send standard error to the same file.
+    let text = "--property=StandardError=journal";
+    host.shell(&format!("{unit} {text} muster drill {command} --yes --output json")).map(drop)
 }
 
 /// The report of a drill that was begun.
