@@ -15,9 +15,9 @@ write_files:
   - path: /var/lib/cloud/muster/10-user-data.env
     permissions: "0600"
     content: |
-      program_url='https://downloads.example.com/muster/muster-0.8.0-linux-amd64.tar.gz'
+      program_url='https://downloads.example.com/muster/muster-0.9.0-linux-amd64.tar.gz'
       program_sha256='<sha256 of it>'
-      arm64_url='https://downloads.example.com/muster/muster-0.8.0-linux-arm64.tar.gz'
+      arm64_url='https://downloads.example.com/muster/muster-0.9.0-linux-arm64.tar.gz'
       arm64_sha256='<sha256 of it>'
       units=''
   - path: /var/lib/cloud/muster/functions

@@ -42,7 +42,7 @@ variable "k3s_dir" {
 
 variable "version" {
   type        = string
-  default     = "0.8.0"
+  default     = "0.9.0"
   description = "Goes into the image's name."
 }
 
