@@ -276,7 +276,6 @@ impl Unchecked {
             values.problems.push(problem);
             Inherited::default()
         });
-        apply_empty_list_variables(&mut values, history);
 
         let SourceValues { local, revision, imported, overrides, problems, doubts, notes, .. } = values;
         let permanent =
@@ -284,26 +283,6 @@ impl Unchecked {
         let k3s_file = read_k3s_file(k3s_files, root);
         let sources = Sources { local, inherited, imported, overrides, k3s_file, permanent };
         Self { sources, revision, history, fingerprint, problems, doubts, notes }
-    }
-}
-
-/// Decides what an empty environment variable means for a list that a file sets, and adds a note that says so.
-fn apply_empty_list_variables(values: &mut SourceValues, history: MachineHistory) {
-    for (key, variable) in &values.empty_list_variables {
-        if values.revision.values.contains_key(key.name()) {
-            continue;
-        }
-        // Muster 0.1.0 read an empty variable as an empty list, and a machine that has run may rely on that.
-        let meaning = if history == MachineHistory::HasRun {
-            values.local.set(*key, Value::List(Vec::new()), SetBy::Environment(variable.clone()));
-            format!(
-                "as an empty {}, as in Muster 0.1.0. Remove it, and what the files set counts",
-                key.name()
-            )
-        } else {
-            "as not set".to_owned()
-        };
-        values.notes.push(format!("the environment variable {variable} is empty, and counts {meaning}"));
     }
 }
 

@@ -706,7 +706,7 @@ fn a_file_of_another_user_is_refused() {
     root.loaded();
 }
 
-/// An upgrade from 0.1.0, which accepted all of this.
+/// An earlier release has accepted all of this.
 fn machine_that_has_run() -> Root {
     let root = Root::with_token();
     let label = "[k3s.agent-config]\nnode-label = [\"region=eu central\"]\n";
@@ -815,13 +815,10 @@ fn an_empty_variable_takes_nothing_away() {
     let settings = loaded.settings;
     assert_eq!((settings.servers, settings.seeds.len(), settings.host.skip.len()), (5, 1, 1));
     assert_eq!(loaded.notes.len(), 3, "{:?}", loaded.notes);
-    // A machine that created a cluster alone because of such a variable must not meet others after an
-    // upgrade.
     let ledger = "/var/lib/muster/ledger.json";
     root.put(ledger, "whatever stands there");
     let loaded = root.load(&env, &Flags::default()).unwrap_or_else(|errors| panic!("{errors}"));
-    assert!(loaded.settings.seeds.is_empty() && loaded.settings.servers == 5);
-    assert!(loaded.notes.iter().any(|note| note.contains("an empty seeds, as in")), "{:?}", loaded.notes);
+    assert_eq!(loaded.settings.seeds.len(), 1, "the same holds on a machine that has run");
     fs::remove(&root.path(ledger)).unwrap();
     // If no file sets the key, an empty variable is an empty list, which switches the sweep off.
     root.put("/etc/muster/muster.toml", TOKEN_FILE);

@@ -187,8 +187,6 @@ pub(super) struct SourceValues {
     pub(super) doubts: Vec<ConfigError>,
     /// Remarks that need no action.
     pub(super) notes: Vec<String>,
-    /// Empty environment variables that were ignored because a file sets the same list: the key and the variable.
-    pub(super) empty_list_variables: Vec<(Key, String)>,
     /// The cluster-wide settings in force.
     pub(super) revision: Revision,
     pub(super) imported: Option<Imported>,
@@ -390,7 +388,6 @@ impl Places {
         apply_environment(&mut values, env);
         for (key, value) in flags.values() {
             values.local.set(key, value, SetBy::Flag(key.flag()));
-            values.empty_list_variables.retain(|(emptied, _)| *emptied != key);
         }
         revision::read(self, env, &mut values, stamps);
         values
@@ -451,7 +448,7 @@ pub fn to_fetch(root: &Path) -> Vec<ToFetch> {
 
 /// Applies the `MUSTER_*` environment variables over the values from the files.
 fn apply_environment(values: &mut SourceValues, env: &Env) {
-    let SourceValues { local, problems, notes, empty_list_variables, .. } = values;
+    let SourceValues { local, problems, notes, .. } = values;
     let wrong_kind = |name: &str, wanted: &str, found: &str| ConfigError::Kind {
         place: SetBy::Environment(name.to_owned()),
         key: name.to_owned(),
@@ -472,12 +469,9 @@ fn apply_environment(values: &mut SourceValues, env: &Env) {
         };
         // An empty variable was left unfilled, so it does not override a file. It can only empty a default list.
         let is_empty = text.trim().is_empty();
-        if is_empty && key.kind() != ValueKind::List {
+        let is_default_list = key.kind() == ValueKind::List && local.origin(key) == SetBy::Default;
+        if is_empty && !is_default_list {
             notes.push(format!("the environment variable {name} is empty, and counts as not set"));
-            continue;
-        }
-        if is_empty && local.origin(key) != SetBy::Default {
-            empty_list_variables.push((key, name.clone()));
             continue;
         }
         match key.kind() {
