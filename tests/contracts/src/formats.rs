@@ -24,3 +24,4 @@ const SECOND: &str = "659c1a1";
 const V0_5_0: &str = "19546a3";
 const V0_6_0: &str = "ff47d47";
 const V0_7_0: &str = "4b81c0c";
+const V0_8_0: &str = "ef61e90";

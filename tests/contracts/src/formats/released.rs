@@ -5,10 +5,10 @@ use std::path::Path;
 
 use muster_backup::pack;
 use muster_config::{Env, Flags};
-use muster_core::config::Settings;
 use muster_core::config::revisions::Revisions;
+use muster_core::config::{NextToken, Settings};
 use muster_core::gossip::Role;
-use muster_core::identity::Fingerprint;
+use muster_core::identity::{Fingerprint, successor};
 use muster_core::k3s::gate::GateLedger;
 use muster_core::ledger::{Data, Record};
 use muster_core::status::StatusSummary;
@@ -19,7 +19,7 @@ use muster_sys::edge::fs;
 use muster_sys::ledger::{Ledger, peek};
 
 use super::fields::collect_lost_fields;
-use super::{FIRST, SECOND, V0_5_0, V0_6_0, V0_7_0, sample, samples};
+use super::{FIRST, SECOND, V0_5_0, V0_6_0, V0_7_0, V0_8_0, sample, samples};
 
 fn write_file(directory: &Path, name: &str, text: &str, mode: u32) {
     fs::create_directory(directory, 0o755).unwrap();
@@ -77,6 +77,8 @@ fn a_released_ledger_opens_means_the_same_and_survives_a_downgrade() {
         (V0_6_0, "ledger-agent.json", Role::Agent, "b599eb2207c8bc31d4650c256696066b", "node3"),
         (V0_7_0, "ledger-server.json", Role::Server, "945bb9689f7498cf5daf4a6d7b27a1d7", "node3"),
         (V0_7_0, "ledger-agent.json", Role::Agent, "3ad00edd683b49674e68179d8cd40bd5", "node3"),
+        (V0_8_0, "ledger-server.json", Role::Server, "664d3240fb9a1db4a9e2f5709d22b32d", "node3"),
+        (V0_8_0, "ledger-agent.json", Role::Agent, "911e6dc5a007a9cb5ccde37ffec286ae", "node3"),
     ] {
         let state = tempfile::tempdir().unwrap();
         write_file(state.path(), "ledger.json", &sample(release, name), 0o600);
@@ -103,7 +105,7 @@ fn a_released_ledger_opens_means_the_same_and_survives_a_downgrade() {
 /// records. Otherwise a new and an old version could not vote together to create a cluster.
 #[test]
 fn a_released_configuration_gives_the_parameters_of_its_certificate() {
-    for release in [FIRST, SECOND, V0_5_0, V0_6_0, V0_7_0] {
+    for release in [FIRST, SECOND, V0_5_0, V0_6_0, V0_7_0, V0_8_0] {
         let settings = settings_of(release);
         let state = tempfile::tempdir().unwrap();
         write_file(state.path(), "ledger.json", &sample(release, "ledger-server.json"), 0o600);
@@ -117,10 +119,11 @@ fn settings_of(release: &str) -> Settings {
     let root = tempfile::tempdir().unwrap();
     let etc = root.path().join("etc/muster");
     write_file(&etc, "muster.toml", &sample(release, "muster.toml"), 0o644);
-    if release == V0_7_0 {
+    if [V0_7_0, V0_8_0].contains(&release) {
         write_file(&etc.join("conf.d"), "60-group.toml", &sample(release, "60-group.toml"), 0o644);
     }
     let token = match release {
+        V0_8_0 => "3e83550ee564de9fd33d25533af13ec00018c0423bbf8e01bd4dced2ff884081\n",
         V0_7_0 => "ac4443ade32f595315e95537ea8023fc756522245066e11214638b92e0a0a544\n",
         V0_5_0 => "cd92c5ed863819417d533f4951204d1ed30789cb6f2bc85760e994d66fd72210\n",
         V0_6_0 => "94c087c2c63895a4b55ca4762c63af17572ccb00a646038d676f83d1c7a42e56\n",
@@ -134,7 +137,7 @@ fn settings_of(release: &str) -> Settings {
 /// Old backups must stay readable, because a cluster depends on them after the loss of all machines.
 #[test]
 fn a_released_backup_opens_whole() {
-    for release in [SECOND, V0_5_0, V0_6_0, V0_7_0] {
+    for release in [SECOND, V0_5_0, V0_6_0, V0_7_0, V0_8_0] {
         let path = samples(release).join("backup.muster-backup");
         let key = settings_of(release).backup_key().unwrap();
         let place = tempfile::tempdir().unwrap();
@@ -175,7 +178,7 @@ fn a_released_host_journal_still_undoes_what_was_done() {
         assert_lists_changes_to_undo(&sample(release, "host-journal.jsonl"));
     }
 
-    for (release, entries) in [(V0_5_0, 5), (V0_6_0, 5), (V0_7_0, 3)] {
+    for (release, entries) in [(V0_5_0, 5), (V0_6_0, 5), (V0_7_0, 3), (V0_8_0, 3)] {
         let journal = muster_host::Journal::parse(&sample(release, "host-journal.jsonl")).unwrap();
         assert_eq!(
             (journal.entries().count(), journal.newer(), journal.has_unfinished_work()),
@@ -186,7 +189,7 @@ fn a_released_host_journal_still_undoes_what_was_done() {
 
 #[test]
 fn released_revisions_keep_every_field() {
-    for release in [V0_5_0, V0_6_0, V0_7_0] {
+    for release in [V0_5_0, V0_6_0, V0_7_0, V0_8_0] {
         let before: serde_json::Value = serde_json::from_str(&sample(release, "revisions.json")).unwrap();
         let revisions: Revisions = serde_json::from_value(before.clone()).unwrap();
         assert_eq!(revisions.in_force().values["healing.grace-s"], 600);
@@ -195,6 +198,21 @@ fn released_revisions_keep_every_field() {
         collect_lost_fields("revisions", &before, &serde_json::to_value(revisions).unwrap(), &mut lost);
         assert_eq!(lost, Vec::<String>::new());
     }
+}
+
+/// The previous release refuses a higher number. It would then fetch no settings and no token from this version, and
+/// could not start after a rollback.
+#[test]
+fn formats_that_the_previous_release_must_read_keep_its_numbers() {
+    let released: serde_json::Value = serde_json::from_str(&sample(V0_8_0, "revisions.json")).unwrap();
+    let mut revisions: Revisions = serde_json::from_value(released.clone()).unwrap();
+    revisions.after.prune_key("healing.grace-s");
+    assert_eq!(serde_json::to_value(revisions).unwrap()["version"], released["version"]);
+
+    let first = types::Secret::new("correct-horse-battery-staple".to_owned());
+    let mut next = NextToken::new(successor::next(&first, [7; 32]).unwrap(), 0, false);
+    next.earlier_ids.push("a1".to_owned());
+    assert_eq!(serde_json::from_slice::<serde_json::Value>(&next.text()).unwrap()["version"], 2);
 }
 
 /// Checks that a sample of the host journal still lists the changes to undo, also after it is rewritten.
@@ -222,6 +240,7 @@ fn a_released_decision_log_is_whole() {
         (V0_5_0, "nominating"),
         (V0_6_0, "promising"),
         (V0_7_0, "view-settling"),
+        (V0_8_0, "voters-heard"),
     ] {
         let text = sample(release, "decisions.jsonl");
         let part = ChainFile { name: muster_report::decisions::files::NEWER, bytes: text.as_bytes() };
@@ -240,6 +259,7 @@ fn a_released_status_is_read() {
         (V0_5_0, 1_798_799_169),
         (V0_6_0, 1_798_874_871),
         (V0_7_0, 1_799_152_688),
+        (V0_8_0, 1_799_536_528),
     ] {
         let text = sample(release, "status.json");
         let status: muster_core::status::Status = serde_json::from_str(&text).unwrap();
@@ -264,7 +284,7 @@ fn the_command_lines_of_released_units_hold() {
         ("muster.service", "ExecStart=", "run"),
         ("muster-leave.service", "ExecStop=", "leave"),
     ] {
-        for text in [FIRST, SECOND, V0_5_0, V0_6_0, V0_7_0].map(|release| sample(release, file)) {
+        for text in [FIRST, SECOND, V0_5_0, V0_6_0, V0_7_0, V0_8_0].map(|release| sample(release, file)) {
             let line = text.lines().find_map(|line| line.strip_prefix(directive)).unwrap();
             assert!(line.starts_with("/usr/local/bin/muster "), "{line}");
             let parsed = muster_cli::command().try_get_matches_from(line.split(' '));
@@ -276,7 +296,7 @@ fn the_command_lines_of_released_units_hold() {
 #[test]
 fn the_gate_reads_released_configurations_of_k3s() {
     for (name, role) in [("config-server.yaml", "server"), ("config-agent.yaml", "agent")] {
-        for release in [FIRST, SECOND, V0_5_0, V0_6_0, V0_7_0] {
+        for release in [FIRST, SECOND, V0_5_0, V0_6_0, V0_7_0, V0_8_0] {
             let config = muster_k3s::parse_config(&sample(release, name)).unwrap();
             assert!(
                 config.server.is_some() && !config.cluster_init && config.cluster_deciding_argument.is_none(),
@@ -296,7 +316,7 @@ fn every_sample_is_opened_by_a_test() {
         include_str!("../../../../agent/config/src/keys/mod.rs"),
     ]
     .concat();
-    let names = [FIRST, SECOND, V0_5_0, V0_6_0, V0_7_0]
+    let names = [FIRST, SECOND, V0_5_0, V0_6_0, V0_7_0, V0_8_0]
         .map(|release| fs::known_names(&samples(release)).yes().unwrap().clone());
     for name in names.iter().flatten() {
         // A request file such as `leave.json` is covered by its format's name, because `fields.json` has it too.

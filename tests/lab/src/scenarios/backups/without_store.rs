@@ -56,7 +56,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 /// The releases that make backups.
-const RELEASES: [&str; 7] = ["659c1a1", "3784cd8", "372f1c9", "ed035f2", "b2f0af2", "19546a3", "ff47d47"];
+const RELEASES: [&str; 9] =
+    ["659c1a1", "3784cd8", "372f1c9", "ed035f2", "b2f0af2", "19546a3", "ff47d47", "4b81c0c", "ef61e90"];
 pub(crate) const RESTORE: &str =
     "cd /root; muster recover --from cluster.backup --token-file token --yes --wait";
 

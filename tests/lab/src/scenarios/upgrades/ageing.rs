@@ -102,7 +102,7 @@ fn go_back(ctx: &mut Context) -> Result<()> {
     newcomer.start()?;
     ctx.formed(&lab, &lab.hosts, 1, 120)?;
     ctx.throughout(10, || {
-        newcomer.shell("! ls /var/lib/muster/programs/* && muster --version | grep -F 0.7.0").map(drop)
+        newcomer.shell("! ls /var/lib/muster/programs/* && muster --version | grep -F 0.8.0").map(drop)
     })
 }
 

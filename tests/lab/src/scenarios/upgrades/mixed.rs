@@ -32,11 +32,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 /// The previous release, which is the only one that this version runs next to.
-pub(crate) const PREVIOUS: &str = "4b81c0c";
+pub(crate) const PREVIOUS: &str = "ef61e90";
 
-/// 0.6.0.
-const TOO_OLD: &str = "ff47d47";
-const PREVIOUS_UNIT: &str = include_str!("../../../../../agent/testdata/released/4b81c0c/muster.service");
+/// 0.7.0.
+const TOO_OLD: &str = "4b81c0c";
+const PREVIOUS_UNIT: &str = include_str!("../../../../../agent/testdata/released/ef61e90/muster.service");
 /// An upgrade by command has never replaced it.
 const FIRST_UNIT: &str = include_str!("../../../../../agent/testdata/released/cc5b38d/muster.service");
 const UNIT_FILE: &str = "/etc/systemd/system/muster.service";
@@ -316,10 +316,10 @@ fn refuse_too_old(ctx: &mut Context) -> Result<()> {
 
     server.write_mode("/root/old", &old.program, 0o755)?;
     let said = server.shell("muster upgrade muster /root/old 2>&1 | tr -s ' \\n' ' '")?;
-    ensure!(said.contains("Do not install it") && said.contains("older than 0.7.0"), "{said}");
+    ensure!(said.contains("Do not install it") && said.contains("older than 0.8.0"), "{said}");
 
     old.exchange(agent)?;
-    wait_for(ctx, server, "muster why | tr -s ' \\n' ' ' | grep 'every machine to Muster 0.7.0 first'", 90)
+    wait_for(ctx, server, "muster why | tr -s ' \\n' ' ' | grep 'every machine to Muster 0.8.0 first'", 90)
 }
 
 fn go_back(ctx: &Context, lab: &Lab, old: &Version) -> Result<()> {
