@@ -167,7 +167,7 @@ fn a_failure_of_the_connection_is_named() {
         ("exit 255".to_owned(), "cannot log in"),
         ("exit 127".to_owned(), "not installed"),
         ("echo 'Please login as the user debian'; echo; exit 142".to_owned(), "as the user debian"),
-        ("exit 2".to_owned(), "0.7.0"),
+        ("exit 2".to_owned(), "0.8.0"),
         (format!("{started}; exit 255"), "A change that has begun continues"),
     ] {
         workstation.install("ssh", &format!("#!/bin/sh\n{script}\n"));

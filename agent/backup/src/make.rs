@@ -181,7 +181,7 @@ impl BackupMaker {
         spawn_blocking(move || maker.pack(&scratch, snapshot_file.as_deref(), about, manifest)).await?
     }
 
-    /// Avoids two backups in one second: an older Muster orders them by name, and the names would sort randomly.
+    /// Avoids two backups in one second, whose names would sort randomly in a listing of the bucket.
     async fn wait_for_unused_second(&self) {
         let this_second = clock::utc_short(clock::wall_seconds());
         if self.backup_dir.names().iter().any(|name| name.starts_with(&this_second)) {

@@ -140,8 +140,8 @@ mod tests {
             require_admission(&status, Operation::UpgradeMuster).err().map(|error| error.to_string())
         };
 
-        assert_eq!(refusal("0.7.0", Some(BTreeMap::new())), None);
-        assert!(refusal("0.6.0", Some(BTreeMap::new())).unwrap().contains("to Muster 0.7.0 first"));
-        assert!(refusal("0.8.0", None).unwrap().contains("muster why"));
+        assert_eq!(refusal("0.8.0", Some(BTreeMap::new())), None);
+        assert!(refusal("0.7.0", Some(BTreeMap::new())).unwrap().contains("to Muster 0.8.0 first"));
+        assert!(refusal("0.9.0", None).unwrap().contains("muster why"));
     }
 }

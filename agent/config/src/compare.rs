@@ -37,8 +37,8 @@ pub fn digests(shown: &[ShownSetting], registries: &str) -> String {
 
 fn read_section(shown: &[ShownSetting], section: &str) -> String {
     let is_in_section = |row: &ShownSetting| {
-        // Pools have no digest of their own, but count as labels, so that a machine without pools has the same digests
-        // as under Muster 0.7.0.
+        // Pools have no digest of their own, but count as labels, because every version must compute the same
+        // digests.
         let has_pools = row.key == Key::Pools.name() && row.value != serde_json::json!({});
         row.key.starts_with(section) || (section == "labels" && has_pools)
     };

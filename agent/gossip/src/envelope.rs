@@ -61,9 +61,9 @@ impl Unsealed<'_> {
     }
 }
 
-/// A datagram's number in its session. Muster 0.7.0 sends no hash, so a small counter is the number itself.
+/// A datagram's number in its session.
 pub(super) fn sequence(counter: u64) -> u64 {
-    if counter <= HASH_MASK { counter } else { counter >> HASH_MASK.count_ones() }
+    counter >> HASH_MASK.count_ones()
 }
 
 pub(super) fn nonce(counter: u64) -> Nonce {

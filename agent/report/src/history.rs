@@ -370,7 +370,7 @@ fn describe_replacement(successors: &[&str], replaced: &[String], spares: usize)
 fn describe_revision(revision: &StatusRevision) -> String {
     let StatusRevision { number, by, changes, undone, restores } = revision;
     let names: Vec<&str> = changes.iter().map(String::as_str).collect();
-    // Workers do not learn which settings have changed, and Muster 0.3.0 does not list them.
+    // Workers do not learn which settings have changed.
     let changes = if names.is_empty() { "the settings".to_owned() } else { listed(&names) };
 
     if *undone {

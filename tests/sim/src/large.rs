@@ -108,10 +108,7 @@ pub fn address(n: usize) -> SocketAddr {
 }
 
 pub fn claim(owner: &muster_core::types::NodeId, n: usize, parameters: &Parameters) -> Claim {
-    Claim {
-        answers: true,
-        ..Claim::new(owner.clone(), format!("node{n}"), address(n).ip(), parameters.hash())
-    }
+    Claim { ..Claim::new(owner.clone(), format!("node{n}"), address(n).ip(), parameters.hash()) }
 }
 
 /// A node and its address.

@@ -84,7 +84,6 @@ pub async fn start(
         voter: server.then_some(true),
         api: server.then_some(true),
         ready: Some(true),
-        answers: true,
         ..large::claim(gossip.node_id(), n, &parameters)
     };
     gossip.publish(&claim, &parameters)?;

@@ -51,7 +51,7 @@ pub(super) struct RotateArgs {
     /// gives access to k3s.
     #[arg(long, conflicts_with_all = ["leaked", "passwords"])]
     keep_passwords: bool,
-    /// Change k3s's passwords even while a server is not upgraded. With --leaked, fail if they cannot be changed.
+    /// With --leaked, fail if k3s's passwords cannot be changed.
     #[arg(long)]
     passwords: bool,
     /// Wait until k3s's passwords are changed. This is the default on a terminal.
@@ -133,13 +133,6 @@ fn changes_passwords(server: &ServingServer<'_>, args: RotateArgs) -> anyhow::Re
         }
         eprintln!("k3s's passwords cannot be changed: {obstacle}.");
         return Ok(false);
-    }
-    let is_forced = args.passwords || args.leaked;
-    if !is_forced && let Some(cause) = &server.status.awaited_upgrade {
-        bail!(
-            "{cause}, so workers may not get their new token. Nothing was changed. Run this again when \
-             every server is up and upgraded, or add --passwords and give workers their token by hand"
-        );
     }
     Ok(true)
 }

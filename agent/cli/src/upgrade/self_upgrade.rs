@@ -173,9 +173,9 @@ mod tests {
 
     #[test]
     fn a_binary_from_before_the_previous_release_is_refused() {
-        let refusal = check_compatibility("/bin/true", "0.6.0").unwrap_err().to_string();
-        assert!(refusal.starts_with("it is older than 0.7.0"), "{refusal}");
-        check_compatibility("/bin/true", "0.7.0").unwrap();
+        let refusal = check_compatibility("/bin/true", "0.7.0").unwrap_err().to_string();
+        assert!(refusal.starts_with("it is older than 0.8.0"), "{refusal}");
+        check_compatibility("/bin/true", "0.8.0").unwrap();
     }
 
     #[test]
@@ -183,7 +183,7 @@ mod tests {
         let state = tempfile::tempdir().unwrap();
         let saved = || requests::read::<MusterProgress>(state.path()).yes().cloned();
         let go_back =
-            |last| explain_downgrade("0.7.0", withdraw_release(state.path(), last).unwrap().as_ref());
+            |last| explain_downgrade("0.8.0", withdraw_release(state.path(), last).unwrap().as_ref());
         assert!(!go_back(None).contains("New machines"));
         assert_eq!(saved(), None);
 

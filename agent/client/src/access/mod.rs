@@ -47,7 +47,7 @@ pub struct Authority {
     /// Why backups do not reach the bucket. `muster kubeconfig` prints it, as users may run no other command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store_failure: Option<String>,
-    /// `None` if no server maintains the admins' role binding: Muster only watches k3s, or is older than 0.8.0.
+    /// `None` if no server maintains the admins' role binding, because Muster only watches k3s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub admins: Option<Admins>,
 }

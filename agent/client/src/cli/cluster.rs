@@ -1,9 +1,7 @@
 //! The cluster to which a command gives an order through its API.
 
-use anyhow::Context;
 use muster_core::ledger::Record;
 use muster_core::status::Status;
-use muster_core::types::version::Version;
 use muster_kube::KubeApi;
 use muster_sys::edge::http::Http;
 use tokio::runtime::Runtime;
@@ -25,14 +23,4 @@ impl<'a> Cluster<'a> {
         // recovery, and a server that publishes a status is in neither.
         Ok(Self { status, record: Record::new(""), api: remote.api(http), runtime: super::runtime()? })
     }
-}
-
-/// Waits until the admission policy that prevents forged orders protects this Node. The servers remove any order
-/// that is written before then.
-pub(super) async fn await_protection(status: &Status, api: &KubeApi<'_>, node: &str) -> anyhow::Result<()> {
-    // Older servers install no policy, and obey orders without it.
-    if status.servers_predate(Version::V0_8) {
-        return Ok(());
-    }
-    api.await_protection(node).await.context("nothing was changed")
 }

@@ -17,7 +17,7 @@ use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
 use serde_json::json;
 
-use super::cluster::{Cluster, await_protection};
+use super::cluster::Cluster;
 use super::order::ticket::{OrderedReboot, Ticket};
 use super::order::{Follow, Wait, follow_with_ticket, reserve_stdout};
 use super::remote::Remote;
@@ -70,7 +70,7 @@ pub fn reboot(ctx: &Invocation, cluster: Cluster<'_>, args: &RebootArgs) -> anyh
     }
 
     if let Some(first) = ordered.first() {
-        runtime.block_on(await_protection(status, api, &first.name))?;
+        runtime.block_on(api.await_protection(&first.name)).context("nothing was changed")?;
     }
     ordered.iter().try_for_each(|node| set_order(&cluster, node, node.boot_id.as_deref()))?;
     follow_reboots(ctx, &cluster, ordered.into_iter().map(describe_order).collect(), args.wait)

@@ -7,7 +7,7 @@
 
 pub mod revocation;
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context, anyhow, bail};
 use muster_core::decide::admission::wipe::admit_removal;
 use muster_core::decide::admission::{Admitted, to};
 use muster_core::decide::heal::LeaveRequest;
@@ -25,7 +25,7 @@ use muster_sys::edge::http::Http;
 use serde_json::json;
 
 use self::revocation::Revocation;
-use super::cluster::{Cluster, await_protection};
+use super::cluster::Cluster;
 use super::context::required;
 use super::order::ticket::{OrderedRemoval, Ticket};
 use super::order::{Follow, follow_with_ticket, reserve_stdout};
@@ -122,7 +122,7 @@ fn remove_with_node(
 
     if matches!(removal, Removal::Leave(_)) {
         // The servers discard an order that is written before the admission policy protects the Node from forgery.
-        runtime.block_on(await_protection(status, api, name))?;
+        runtime.block_on(api.await_protection(name)).context("nothing was changed")?;
     }
     revocation.record(cluster)?;
     let now_unix = clock::wall_seconds();

@@ -113,11 +113,8 @@ fn build_core_claim(
         pods_by_route: extra.pods_by_route,
         reserves_memory: extra.reserves_memory,
         balances: settings.is_balancer && record.data == Data::None,
-        // Without `answers` and `hands_over`, Muster 0.7.0 would neither poll this machine nor hand over to it.
-        answers: true,
         ending: seen.heal.requests.notice.is_some(),
         departure: crate::decide::hand_over::claim_departure(seen, settings),
-        hands_over: true,
         checks_settings: settings_verdict == Verdict::Pending,
         unusable: settings_verdict.into_unusable().map(Box::new),
         group: if settings.role == WantedRole::Agent { None } else { seen.discovery.group.id.clone() },

@@ -23,7 +23,6 @@ use crate::feature::{Condition, Features};
 use crate::founding::{HashedParameters, PermissionSeen};
 use crate::gossip::PeerView;
 use crate::ledger::Record;
-use crate::types::version::Version;
 use crate::types::{
     AdoptionStep, CaHash, ClusterId, Hazard, Instance, InstancesSeen, Instant, Known, LogEnd, MemberSeen,
     MemberStatus, NodeId,
@@ -64,8 +63,6 @@ pub struct HealReadings {
     pub drains: Drains,
     pub unproven_addresses: BTreeSet<IpAddr>,
     pub node: Known<OwnNode>,
-    /// Whether the Node has an order to become a server, and the admission policy does not protect that order.
-    pub has_unprotected_promotion: bool,
     pub wal: Known<()>,
     pub tombstone: Known<()>,
     /// etcd's files are read only while [`super::tasks::reads_etcd_log`] says so.
@@ -314,7 +311,7 @@ impl Readings {
 impl HealReadings {
     fn interpret(self, seen: &Observed) -> HealSeen {
         let node_identity = self.node_identity();
-        let order = self.order_to_obey(seen);
+        let order = self.node.yes().and_then(|node| node.order);
         // Only a serving server refreshes the survey. Otherwise keep only `turn`, the Lease for restarts.
         let survey = if super::tasks::surveys(seen) {
             self.survey
@@ -369,35 +366,6 @@ impl HealReadings {
             node => node.and_then(|node| {
                 node.identity.as_ref().and_then(|text| text.parse().ok()).map_or(Known::Absent, Known::Yes)
             }),
-        }
-    }
-
-    /// A spare ignores an order to become a server unless an admission policy keeps agents from forging it. Servers
-    /// before 0.8 install no such policy, so their orders are obeyed anyway. Otherwise they could never be replaced.
-    fn order_to_obey(&self, seen: &Observed) -> Option<Order> {
-        if self.has_unprotected_promotion && seen.view().servers_predate(Version::V0_8) {
-            return Some(Order::Server);
-        }
-        self.node.yes().and_then(|node| node.order)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::decide::testing::{certified, settings, view};
-    use crate::founding::testing::id;
-
-    #[test]
-    fn an_unprotected_promotion_counts_only_from_servers_that_are_known_to_be_older() {
-        let ours = settings(&[]);
-        for (version, order) in [(Some("0.7.0"), Some(Order::Server)), (Some("0.8.0"), None), (None, None)] {
-            let (mut seen, _) = certified(&ours);
-            view(&mut seen).peers.get_mut(&id(2)).unwrap().claim_mut().muster_version =
-                version.map(Into::into);
-
-            let readings = HealReadings { has_unprotected_promotion: true, ..HealReadings::default() };
-            assert_eq!(readings.interpret(&seen).own.order, order, "{version:?}");
         }
     }
 }

@@ -77,7 +77,7 @@ mod tests {
     fn a_peer_from_before_the_previous_release_is_reported_with_the_upgrade_step() {
         let ours = settings(&[]);
         let mut seen = alone(&ours);
-        for (number, version) in [(2, Some("0.7.0")), (3, Some("0.6.0")), (4, None)] {
+        for (number, version) in [(2, Some("0.8.0")), (3, Some("0.7.0")), (4, None)] {
             hears(
                 &mut seen,
                 Claim { muster_version: version.map(Into::into), ..claim(number, &ours) },
@@ -87,6 +87,6 @@ mod tests {
 
         let why = of_machine(&seen).find(|why| why.rule == Rule::MusterTooOld).unwrap();
         assert_eq!(["node2", "node3", "node4"].map(|name| why.detail.contains(name)), [false, true, true]);
-        assert!(why.next.starts_with("upgrade every machine to Muster 0.7.0 first"), "{why:?}");
+        assert!(why.next.starts_with("upgrade every machine to Muster 0.8.0 first"), "{why:?}");
     }
 }

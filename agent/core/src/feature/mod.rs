@@ -6,7 +6,6 @@ mod contract;
 mod influence;
 mod list;
 mod step;
-mod version_gate;
 mod view;
 mod work;
 
@@ -18,7 +17,6 @@ pub use influence::{
 };
 pub use list::Features;
 pub use step::{Declaration, Event, FeatureStep, Guard, LogEntry, Retry, Step};
-pub use version_gate::GateScope;
 pub use view::{Core, View};
 pub use work::{Saved, Situation, Work};
 

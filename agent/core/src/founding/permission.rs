@@ -69,7 +69,7 @@ pub struct PermissionClaim {
     /// An operator gave permission on this node. It extends to every node that receives this claim.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub opened: bool,
-    /// An operator chose the backup that this node restores. Muster 0.4.0 sets only `opened` in that case.
+    /// An operator chose the backup that this node restores.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deliberate: bool,
     /// The operator's request on this node is for a copy.

@@ -296,9 +296,6 @@ pub struct TrafficClaim {
     /// The hardware address with which it takes part in the election for the floating address.
     #[serde(rename = "card", default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<[u8; 6]>,
-    /// Set with `mac`. Only Muster 0.7.0 reads it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub sends_adverts: bool,
 }
 
 impl TrafficClaim {
@@ -439,9 +436,6 @@ pub struct Claim {
     /// Set from the first sign that the machine will leave.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub departure: Option<Departure>,
-    /// Always set, because a leaving server with Muster 0.7.0 would otherwise not hand over to this machine.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub hands_over: bool,
     #[serde(default, skip_serializing_if = "TrafficClaim::is_nothing")]
     pub traffic: TrafficClaim,
     /// Published by servers while fast failover is on. Agents switch it on when they see this.
@@ -464,9 +458,6 @@ pub struct Claim {
     /// Whether it runs no k3s, and forwards connections to the API servers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub balances: bool,
-    /// Always set, because Muster 0.7.0 would otherwise never poll this machine.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub answers: bool,
     /// Its backups; `None` for agents that keep none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupClaim>,
@@ -539,7 +530,6 @@ impl Claim {
             adoption: None,
             ending: false,
             departure: None,
-            hands_over: false,
             checks_settings: false,
             unusable: None,
             group: None,
@@ -548,7 +538,6 @@ impl Claim {
             traffic: TrafficClaim::default(),
             failover: None,
             balances: false,
-            answers: false,
             why: "".into(),
         }
     }

@@ -103,9 +103,6 @@ pub struct Status {
     /// The last `muster recover` that this machine has accepted.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Box<Recovery>>,
-    /// Why some commands must wait until Muster is upgraded on every server.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
-    pub awaited_upgrade: Option<String>,
     /// Identities that this server and all other live ones refuse, after `muster remove`.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<crate::types::NodeId>,

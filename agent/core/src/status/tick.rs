@@ -16,10 +16,8 @@ use crate::decide::founding::annul;
 use crate::decide::heal::Reach;
 use crate::decide::recover::preview_recovery;
 use crate::decide::{Observed, Plan, UnitSeen, Waits, precedence};
-use crate::feature::GateScope;
 use crate::gossip::{Claim, GossipCounters, Peer, Role, WantedRole};
 use crate::ledger::{Data, Record};
-use crate::types::version::Version;
 use crate::types::{Known, Pause, Phase, Why, brief};
 
 /// How old the answer to a probe of a peer's k3s can be. The answer counts only once the peer's gossip has been
@@ -66,7 +64,6 @@ pub fn status(
         phase: plan.phase,
         since_seconds: seconds(timeline.time_in_phase(seen.now)),
         host: host_warnings,
-        awaited_upgrade: seen.view().explain_missing_version(Version::V0_8, GateScope::Servers),
         pause,
         queue: queue::list(seen),
         certificate: record.certificate.clone(),
@@ -229,7 +226,6 @@ pub fn parked_status(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64
         against: None,
         revision: None,
         recovery: None,
-        awaited_upgrade: None,
         removed: Vec::new(),
         pause: None,
         queue: Vec::new(),

@@ -10,8 +10,7 @@ pub struct Version(u64, u64, u64);
 
 impl Version {
     /// The previous release, which is the oldest that may run in the same cluster as this binary.
-    pub const OLDEST_SUPPORTED: Self = Self(0, 7, 0);
-    pub const V0_8: Self = Self(0, 8, 0);
+    pub const OLDEST_SUPPORTED: Self = Self(0, 8, 0);
 
     pub fn parse(text: &str) -> Option<Self> {
         let mut numbers = text.split(['.', '-', '+']).map(str::parse);

@@ -24,7 +24,6 @@ fn said(gossip: &Gossip, seed: u8, role: Role, counter: u64) -> Claim {
         role,
         phase: Phase::Serving,
         certificate: Some(certificate(1)),
-        answers: true,
         ..claim(gossip.node_id(), 1, counter)
     }
 }

@@ -377,25 +377,23 @@ fn a_restored_snapshot_seals_no_other_text_under_a_used_nonce() {
             node.seal(NOW, address(2), copy.as_bytes(), &mut out).unwrap();
         }
         let counters: Vec<u64> = out.iter().map(|sent| read_header(&sent.bytes).unwrap().1).collect();
-        assert!(counters.is_sorted(), "0.7.0 drops a counter that is lower than an earlier one");
+        assert!(counters.is_sorted(), "the hash must not reorder the datagrams");
         headers.extend(out.iter().map(|sent| sent.bytes[..HEADER_LENGTH].to_vec()));
     }
     assert_eq!(headers.len(), 2_000);
 }
 
 #[test]
-fn overtaken_datagrams_count_once_also_with_the_plain_counters_of_0_7() {
-    for step in [1, HASH_MASK + 1] {
-        let (sender, mut receiver) = (sealer(1, 1), sealer(1, 2));
-        let (id, key) = (sender.ring.sealing().id, sender.own_key.as_ref().unwrap());
-        receiver.admit(NOW, (id, sender.session), address(1), step);
-        let opened = [5, 3, 4, 3, 1].map(|number| {
-            let sealed =
-                seal_under((&id, key), &sender.session, number * step, &mut vec![KIND_WHOLE]).unwrap();
-            receiver.open(NOW, address(1), &sealed, &mut Vec::new()) == Opened::Message(Vec::new())
-        });
-        assert_eq!(opened, [true, true, true, false, false], "in steps of {step}");
-    }
+fn overtaken_datagrams_count_once() {
+    let step = HASH_MASK + 1;
+    let (sender, mut receiver) = (sealer(1, 1), sealer(1, 2));
+    let (id, key) = (sender.ring.sealing().id, sender.own_key.as_ref().unwrap());
+    receiver.admit(NOW, (id, sender.session), address(1), step);
+    let opened = [5, 3, 4, 3, 1].map(|number| {
+        let sealed = seal_under((&id, key), &sender.session, number * step, &mut vec![KIND_WHOLE]).unwrap();
+        receiver.open(NOW, address(1), &sealed, &mut Vec::new()) == Opened::Message(Vec::new())
+    });
+    assert_eq!(opened, [true, true, true, false, false]);
 }
 
 #[test]

@@ -10,7 +10,7 @@ async fn resting(network: &MemoryNetwork, count: u8) -> Vec<Gossip> {
         tokio::time::sleep(Duration::from_millis(dice.roll() % 1_000)).await;
         let config = config(seed, Arc::new(network.clone()), memory_address(seed));
         let gossip = Gossip::start(config).await.unwrap();
-        gossip.publish(&claim_of(&gossip, 1), &parameters()).unwrap();
+        gossip.publish(&claim(gossip.node_id(), 1, 1), &parameters()).unwrap();
         nodes.push(gossip);
         nodes[usize::from(seed) - 1].meet(nodes[0].address());
     }
@@ -19,10 +19,6 @@ async fn resting(network: &MemoryNetwork, count: u8) -> Vec<Gossip> {
     }
     tokio::time::sleep(Duration::from_secs(20)).await;
     nodes
-}
-
-fn claim_of(gossip: &Gossip, counter: u64) -> Claim {
-    Claim { answers: true, ..claim(gossip.node_id(), 1, counter) }
 }
 
 fn lose(network: &MemoryNetwork, percent: u64) {
@@ -151,7 +147,7 @@ async fn a_group_that_rests_takes_in_a_crowd_and_nobody_is_taken_for_dead() {
     for seed in 11..=80 {
         let config = config(seed, Arc::new(network.clone()), memory_address(seed));
         let gossip = Gossip::start(config).await.unwrap();
-        gossip.publish(&claim_of(&gossip, 1), &parameters()).unwrap();
+        gossip.publish(&claim(gossip.node_id(), 1, 1), &parameters()).unwrap();
         gossip.meet(nodes[0].address());
         nodes.push(gossip);
     }
@@ -172,7 +168,7 @@ async fn news_wakes_a_group_and_comes_to_all_where_much_is_lost() {
     lose(&network, 20);
     for counter in 2..12 {
         tokio::time::sleep(Duration::from_secs(15)).await;
-        let news = claim_of(&nodes[3], counter);
+        let news = claim(nodes[3].node_id(), 1, counter);
         nodes[3].publish(&news, &parameters()).unwrap();
         let start = Instant::now();
         for node in nodes.iter().filter(|node| node.node_id() != nodes[3].node_id()) {

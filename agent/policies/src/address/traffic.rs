@@ -47,11 +47,7 @@ pub(super) fn is_staying_in_service(seen: View<'_, Address>) -> bool {
 pub(super) fn claim_traffic(seen: View<'_, Address>) -> TrafficClaim {
     let mac = seen.own.floating.and_then(|address| address.mac);
 
-    TrafficClaim {
-        is_web_open: seen.own.traffic.is_web_open == Some(true),
-        mac,
-        sends_adverts: mac.is_some(),
-    }
+    TrafficClaim { is_web_open: seen.own.traffic.is_web_open == Some(true), mac }
 }
 
 /// Whether this machine leaves, has a termination notice, or is not Ready. Not Ready is the first sign of a

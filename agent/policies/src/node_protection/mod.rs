@@ -1,7 +1,7 @@
 //! Muster takes some orders, such as to leave or to reboot, from labels and annotations on Nodes. This feature
 //! keeps a ValidatingAdmissionPolicy in force that lets only administrators set them.
 //!
-//! Every server maintains the policy, because during an upgrade the one that makes repairs may be too old for it.
+//! Every server maintains the policy, so that it does not depend on the healer's Lease.
 
 mod step;
 
@@ -48,7 +48,6 @@ fn report_ignored_orders(seen: View<'_, NodeProtection>) -> Option<Why> {
         "{} ignores an order on its Node, because the admission policy muster-node-protection is not in force",
         seen.node.name
     );
-    let next =
-        "a server with Muster 0.8.0 or later writes the policy and removes the order. Then give it again";
+    let next = "a server writes the policy and removes the order. Then give it again";
     Some(Why::new(Rule::OrdersUnprotected, detail, next))
 }

@@ -27,6 +27,9 @@ fn round_trip<T: Serialize + DeserializeOwned>(value: &Value) -> Result<Value, s
 /// The formats whose enums may grow. Each record is a line, and an older Muster keeps and skips an unknown line.
 const OPEN_FORMATS: [&str; 2] = ["decision", "host-journal"];
 
+/// Fields of wire formats that the previous release does not read, and that are therefore no longer sent.
+const RETIRED_FIELDS: [&str; 1] = ["claim.answers"];
+
 const FORMATS: [(&str, RoundTrip); 10] = [
     ("annul", round_trip::<AnnulRequest>),
     ("claim", round_trip::<Claim>),
@@ -50,7 +53,7 @@ pub(super) fn collect_lost_fields(path: &str, sample: &Value, written: &Value, f
                 let path = format!("{path}.{name}");
                 match written.get(name) {
                     Some(rewritten) => collect_lost_fields(&path, value, rewritten, found),
-                    None if value.is_null() => {}
+                    None if value.is_null() || RETIRED_FIELDS.contains(&path.as_str()) => {}
                     None => found.push(format!("{path} is gone")),
                 }
             }

@@ -108,7 +108,6 @@ fn claim(gossip: &Gossip, certificate: Option<&Certificate>, n: u16) -> Claim {
         phase: Phase::Serving,
         voter: None,
         api: None,
-        answers: true,
         ..member::claim(gossip.node_id(), address(n), 1, Parameters::default().hash(), certificate.cloned())
     }
 }

@@ -8,7 +8,6 @@ use muster_core::identity::WorkerMark;
 use muster_core::identity::removals::Removals;
 use muster_core::status::{Status, StatusPeer};
 use muster_core::types::NodeId;
-use muster_core::types::version::Version;
 use muster_kube::{KubeError, NodeInfo};
 use muster_sys::edge::clock;
 
@@ -84,17 +83,11 @@ impl Revocation {
             if ctx.remote.is_some() {
                 paragraph!("A server may remember it. Run this there, too: muster remove {name}");
             }
-        } else if cluster.status.servers_predate(Version::V0_8) {
-            paragraph!(
-                "{name} is not revoked, because the servers are too old. Run this again after their upgrade."
-            );
         } else if matches!(cluster.runtime.block_on(cluster.api.is_policy_installed()), Ok(false)) {
             paragraph!(
                 "{name} is not revoked, because Muster's admission policy is not in force. Run this again once it is. \
                  See: muster health --all"
             );
-        } else if let Some(cause) = &cluster.status.awaited_upgrade {
-            paragraph!("The removal is recorded, but not every server may honour it yet: {cause}.");
         } else if wait_for_status(ctx, cluster, is_refused) {
             paragraph!("{name} is revoked: it gets no new token, backup, setting or file.");
         } else {

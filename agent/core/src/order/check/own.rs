@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn the_cluster_is_changed_only_from_a_server_whose_muster_runs() {
-        let (server, well) = (member(Role::Server), Status { version: "0.7.0".into(), ..cluster() });
+        let (server, well) = (member(Role::Server), Status { version: "0.8.0".into(), ..cluster() });
         let degraded = Status { phase: Phase::Degraded, ..well.clone() };
         let admits = |status| (check_serving_server(&server, status).is_ok(), check_pause(status).is_ok());
         assert_eq!(
@@ -223,8 +223,8 @@ mod tests {
             [(true, true), (false, true), (false, false)]
         );
         assert!(check_serving_server(&member(Role::Agent), Some(&well)).is_err());
-        let old = Status { version: "0.6.0".into(), ..well };
-        assert!(check_pause(Some(&old)).unwrap_err().contains("upgrade every machine to Muster 0.7.0 first"));
+        let old = Status { version: "0.7.0".into(), ..well };
+        assert!(check_pause(Some(&old)).unwrap_err().contains("upgrade every machine to Muster 0.8.0 first"));
     }
 
     #[test]

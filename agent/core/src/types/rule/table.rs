@@ -1022,7 +1022,7 @@ rules! {
         OrdersUnprotected "orders-unprotected" Either:
             "the admission policy `muster-node-protection` is not in force, so [orders on Nodes](security.md#orders-on-nodes) are ignored"
             | "a server writes the policy, and removes earlier orders"
-            | "run `muster why` on a server. It needs Muster 0.8.0, k3s v1.30, and the admission plugin ValidatingAdmissionPolicy";
+            | "run `muster why` on a server. It needs k3s v1.30 and the admission plugin ValidatingAdmissionPolicy";
         RemedyFailed "remedy-failed" Muster:
             "a repair failed, or is no longer safe"
             | "checks the cluster again"

@@ -59,7 +59,6 @@ impl RealWorld {
         let facts = self.k3s.facts();
         HealReadings {
             node: self.k3s.node().map(to_own_node),
-            has_unprotected_promotion: self.k3s.node().yes().is_some_and(|node| node.has_ignored_promotion),
             wal: facts.map(K3sFacts::server_data).unwrap_or_default(),
             tombstone: facts.map_or_else(Known::default, |facts| facts.disk.tombstone.clone()),
             unproven_addresses: unproven_addresses.collect(),
@@ -136,10 +135,11 @@ mod tests {
     #[test]
     fn healing_learns_of_the_own_node_and_of_peers_from_which_no_datagram_has_come() {
         with_engine(async |real, seen| {
-            real.k3s.assume_probe(|facts| node_of(facts).has_ignored_promotion = true);
+            real.k3s.assume_probe(|facts| node_of(facts).labels.extend([(ORDER.into(), "server".into())]));
             let found =
                 real.read_healing(seen.now, &seen.record, &seen.peers, &seen.k3s, Requests::default()).await;
-            assert!(found.has_unprotected_promotion && found.tombstone.is_absent() && found.trial.is_some());
+            assert_eq!(found.node.yes().unwrap().order, Some(Order::Server));
+            assert!(found.tombstone.is_absent() && found.trial.is_some());
             assert_eq!(found.wal, Known::Yes(()));
             assert_eq!(Vec::from_iter(found.unproven_addresses), [address(2), address(3)]);
         });

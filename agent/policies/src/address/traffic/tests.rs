@@ -10,8 +10,8 @@ use muster_core::ledger::Data;
 use super::*;
 use crate::testing::{certified, facts_of, heal_of, hears, record, server, settings, view_of};
 
-const WITH_SITE: TrafficClaim = TrafficClaim { is_web_open: true, mac: None, sends_adverts: false };
-const WITHOUT_SITE: TrafficClaim = TrafficClaim { is_web_open: false, mac: None, sends_adverts: false };
+const WITH_SITE: TrafficClaim = TrafficClaim { is_web_open: true, mac: None };
+const WITHOUT_SITE: TrafficClaim = TrafficClaim { is_web_open: false, mac: None };
 
 fn next_to(traffic: TrafficClaim, change: fn(&mut Claim)) -> Observed {
     let ours = settings(&[]);

@@ -117,7 +117,6 @@ fn who_waits_for_its_name_asks_for_it_whatever_else_there_is_to_say() {
     for faults in [vec![held.clone()], vec![harmless.clone(), held.clone()], vec![held, harmless]] {
         seen.k3s.faults = faults;
         let (asks, old, shown) = reason(&seen);
-        // An agent of version 0.1.0 reads only the second value.
         assert_eq!((asks, old.as_str()), (Some(Ask::Name), "name-held"));
         assert_eq!(shown, seen.k3s.faults[0].rule(), "people see the same as before");
     }
