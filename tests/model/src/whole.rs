@@ -381,6 +381,11 @@ impl State {
                 nodes: Known::Yes(Vec::new()),
                 ..muster_core::decide::heal::HealSeen::default()
             }),
+            restart: Default::default(),
+            restore: Default::default(),
+            adoption: Default::default(),
+            pause: None,
+            now_unix: 0,
             discovery: DiscoverySeen::default(),
             features: Default::default(),
             condition: Default::default(),

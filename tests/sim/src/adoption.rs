@@ -259,7 +259,7 @@ impl World {
         };
         let ((wal, sqlite), work) = (installed.disk(), installed.work.map(|_| Ok(())));
         let request = Some(installed.request.clone());
-        seen.heal.adoption =
+        seen.adoption =
             AdoptionSeen { request, obstacle, wal, sqlite, last_result: work, ..AdoptionSeen::default() };
     }
 

@@ -97,7 +97,7 @@ impl One<'_> {
         seen.discovery.group.is_held_by_termination_hook = machine.healer.has_notice;
         heal.requests.notice = machine.healer.has_notice.then(|| "its group ends it".to_owned());
         heal.requests.recover = machine.words.recovery(now, &seen.record);
-        heal.restart.restarted_at = machine.healer.restarted;
+        seen.restart.restarted_at = machine.healer.restarted;
         heal.tombstone = if machine.disk.tombstone { Known::Yes(()) } else { Known::Absent };
         match (control, &mut heal.survey.nodes) {
             (Control::WithoutLease, _) => {
@@ -122,7 +122,7 @@ impl One<'_> {
         }
         if self.world.overlap.is_some() {
             if control == Control::HastyRestart {
-                seen.heal.restart.wanted_servers = 0;
+                seen.restart.wanted_servers = 0;
             }
             self.world.observe_pause(number, seen);
             seen.features.get_mut::<Token>().tokens = Some(self.world.observe_token(number));

@@ -57,7 +57,7 @@ impl World {
         let own = &mut machine.maintenance;
         seen.features.get_mut::<MusterUpgrade>().progress.clone_from(&own.program.progress);
         seen.features.get_mut::<Reboots>().is_needed = own.needs_reboot;
-        seen.heal.restart.wanted_servers = servers;
+        seen.restart.wanted_servers = servers;
         if !matches!(machine.disk.data, Data::Server { .. }) {
             own.keys_request = None;
             own.keys_on_disk = own.keys_on_disk.min(FIRST_KEY);

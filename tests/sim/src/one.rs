@@ -209,7 +209,12 @@ impl Door for One<'_> {
             },
             members_are_fresh: std::mem::take(&mut machine.members_are_fresh),
             api: BTreeMap::new(),
-            heal: HealReadings { wal: k3s.server_data.clone(), restore, ..HealReadings::default() },
+            heal: HealReadings { wal: k3s.server_data.clone(), ..HealReadings::default() },
+            restart: Default::default(),
+            trial: None,
+            restore,
+            adoption: Default::default(),
+            now_unix: 0,
             k3s,
             discovery: DiscoverySeen::default(),
             features,
@@ -225,8 +230,9 @@ impl Door for One<'_> {
         let heal = Arc::make_mut(&mut seen.heal);
         if world.heals.is_none() {
             // Histories of the founding alone simulate no Kubernetes.
-            let (restore, requests) = (std::mem::take(&mut heal.restore), std::mem::take(&mut heal.requests));
-            *heal = HealSeen { nodes: Known::Yes(Vec::new()), restore, requests, ..HealSeen::default() };
+            let requests = std::mem::take(&mut heal.requests);
+            *heal = HealSeen { nodes: Known::Yes(Vec::new()), requests, ..HealSeen::default() };
+            (seen.restart, seen.adoption, seen.pause) = Default::default();
             return seen;
         }
         if world.control == Control::NoGrace {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use muster_core::config::Settings;
 use muster_core::decide::Readings;
 use muster_core::decide::change::MachineHealth;
-use muster_core::decide::heal::ReleaseSeen;
+use muster_core::decide::change::ReleaseSeen;
 use muster_core::decide::release::{BinaryGoal, OwnRelease, choose};
 use muster_core::gossip::Unhealthy;
 use muster_core::types::{Instant, Upgrade};
@@ -132,7 +132,6 @@ impl World {
         }
         self.observe_maintenance(number, seen);
         self.observe_passwords(number, seen);
-        let heal = &mut seen.heal;
         let machine = &self.machines[usize::from(number) - 1];
         // A k3s that exits for its settings still runs its release.
         let running =
@@ -174,16 +173,16 @@ impl World {
         if k3s.installed != before || k3s.placed > seen.now {
             k3s.placed = seen.now;
         }
-        heal.restart.files_changed_at = is_agent.then_some(k3s.placed);
+        seen.restart.files_changed_at = is_agent.then_some(k3s.placed);
         let other = running && k3s.installed != k3s.runs;
         let next = k3s.beside.filter(|next| running && *next != k3s.runs);
-        heal.restart.is_etcd_leader = leads;
+        seen.restart.is_etcd_leader = leads;
         if is_harmed && k3s.runs == BAD {
             let unhealthy = Some(Unhealthy { cause: "DNS does not run".to_owned(), is_persistent: true });
-            heal.restart.health =
+            seen.restart.health =
                 MachineHealth { unhealthy, is_trial_after_turn: true, ..MachineHealth::default() };
         }
-        heal.restart.release = ReleaseSeen {
+        seen.restart.release = ReleaseSeen {
             running: running.then(|| k3s.runs.to_owned()),
             staged: next.or(other.then_some(k3s.installed)).map(str::to_owned),
             is_binary_replaced: other,

@@ -79,7 +79,7 @@ impl World {
         let machine = self.machine(number);
         let own = &mut machine.maintenance.settings;
         let runs_written = own.started == own.in_file;
-        let restart = &mut seen.heal.restart;
+        let restart = &mut seen.restart;
         restart.settings = own.memory.read(|| own.good, || runs_written);
         restart.changed_settings.extend((!runs_written).then(|| "kubelet-arg".to_owned()));
         own.changed_at = own.changed_at.or(Some(seen.now)).filter(|_| !runs_written);
@@ -88,7 +88,7 @@ impl World {
             let found = Ok([("dns".to_owned(), true)].into());
             (Check { began: seen.now, workloads: found }, Known::Yes(["dns".to_owned()].into()))
         });
-        seen.heal.trial = Some(TrialReading {
+        seen.trial = Some(TrialReading {
             kubelet_release: restart.release.running.clone(),
             check,
             untested_settings: own.memory.find_untested(own.good.as_ref(), || runs_written),

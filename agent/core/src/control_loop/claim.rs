@@ -164,10 +164,10 @@ fn restart_claim(seen: &Observed, record: &Record) -> RestartClaim {
     let Some(role) = record.role() else { return RestartClaim::default() };
     let is_server = role == Role::Server;
     // Take the operator's pause from memory, because with a full disk the ledger would keep an expired pause.
-    let pause = if is_server { seen.heal.pause.as_ref() } else { None };
+    let pause = if is_server { seen.pause.as_ref() } else { None };
     RestartClaim {
         due: change::is_due(seen),
-        next: seen.heal.restart.release.staged.clone(),
+        next: seen.restart.release.staged.clone(),
         wanted: if is_server { record.wanted_upgrade().cloned() } else { None },
         halted: release::find_own_halted_upgrade(record, &seen.peers).cloned(),
         unhealthy: change::unhealthy_claim(seen, role),

@@ -59,13 +59,13 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
         Stopping(_) => continue_step(case, adoption, Some(Act::Stop { role })),
         // The old files are back. Start k3s in this same tick: `Resuming` skips the start if k3s seems to run, as a
         // k3s that is still shutting down does.
-        Reverting(_) if seen.heal.adoption.last_result == Some(Ok(())) => {
+        Reverting(_) if seen.adoption.last_result == Some(Ok(())) => {
             Plan { acts: vec![Act::Start { role }], ..commit_step(case, adoption, Resuming) }
         }
         Reverting(_) => continue_step(case, adoption, Some(update_files(case))),
         Resuming if case.is_k3s_running() => {
             // If sqlite's file is gone, k3s has finished the migration to etcd after all.
-            let sqlite = adoption.sqlite && !seen.heal.adoption.sqlite.is_absent();
+            let sqlite = adoption.sqlite && !seen.adoption.sqlite.is_absent();
             commit_step(case, &Adoption { sqlite, ..adoption.clone() }, Watching)
         }
         Resuming => continue_step(case, adoption, Some(Act::Start { role })),
@@ -78,7 +78,7 @@ fn begin_adoption(seen: &Observed, settings: &Settings) -> Option<Plan> {
     if seen.record.data != Data::None {
         return None;
     }
-    let request = seen.heal.adoption.request.as_ref()?;
+    let request = seen.adoption.request.as_ref()?;
     let AdoptRequest::Watch { role, ca, first, sqlite } = request else { return None };
     let certificate = match &seen.record.certificate {
         Some(known) => Arc::clone(known),
@@ -123,7 +123,7 @@ fn begin_adoption(seen: &Observed, settings: &Settings) -> Option<Plan> {
 /// Servers gossip it forever, even after their own take-over, so that it also reaches machines that are off now.
 fn save_newer_order(case: &Case<'_>, adoption: &Adoption) -> Option<Plan> {
     let seen = case.seen;
-    let asked = match seen.heal.adoption.request {
+    let asked = match seen.adoption.request {
         Some(AdoptRequest::TakeOver { order }) => Some(order),
         _ => None,
     };
@@ -187,7 +187,7 @@ fn explain_failed_switch(adoption: &Adoption) -> Option<Why> {
 
 /// What the operator must do before a take-over: remove an obstacle, or give the order.
 fn explain_need_for_operator(seen: &Observed, adoption: &Adoption) -> Option<Why> {
-    if let Known::Yes(obstacle) = &seen.heal.adoption.obstacle {
+    if let Known::Yes(obstacle) = &seen.adoption.obstacle {
         let next = "see docs/adopt.md#if-a-machine-is-not-taken-over";
         return Some(Why::new(Rule::AdoptionBlocked, obstacle.clone(), next));
     }
@@ -218,7 +218,7 @@ fn explain_take_over_wait(case: &Case<'_>) -> Option<Why> {
 /// Muster installed after the recovery cannot know of it, so the only sign is a k3s that does not vote in time.
 fn warn_of_missed_recovery(case: &Case<'_>) -> Option<Why> {
     let seen = case.seen;
-    let has_data = case.is_server() && !seen.heal.adoption.wal.is_absent();
+    let has_data = case.is_server() && !seen.adoption.wal.is_absent();
     if !has_data || seen.k3s.votes() || seen.age(seen.watch.stalled_since) < RESTART_TIMEOUT {
         return None;
     }
@@ -244,7 +244,7 @@ fn explain_not_ready(case: &Case<'_>) -> Why {
     if case.is_k3s_running() {
         return explain_k3s_start(case.seen, case.role);
     }
-    if case.is_server() && case.seen.heal.adoption.wal.is_absent() {
+    if case.is_server() && case.seen.adoption.wal.is_absent() {
         let detail = "this server's k3s data is not on its disk, so the gate keeps k3s from starting";
         return Why::new(Rule::GateWatchedEmpty, detail, super::gate::WATCHED_EMPTY);
     }
@@ -256,7 +256,7 @@ fn explain_not_ready(case: &Case<'_>) -> Why {
 /// is made from the flags that k3s reports. After a crash in between, the machine reverts and begins again.
 fn plan_switch(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
     let Case { seen, role, .. } = *case;
-    let AdoptionSeen { last_result: file_update, since, .. } = &seen.heal.adoption;
+    let AdoptionSeen { last_result: file_update, since, .. } = &seen.adoption;
     let is_stopped = seen.is_stopped(role);
     let are_files_updated = match file_update {
         Some(Err(cause)) => return commit_failure(case, adoption, Reverting(switch), cause),
@@ -281,9 +281,9 @@ fn plan_switch(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
 /// Runs the trial after a switch: starts k3s, then moves on if it works, or reverts if it fails or times out.
 fn plan_trial(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
     let Case { seen, role, .. } = *case;
-    let AdoptionSeen { obstacle, wal, sqlite, sqlite_mib, since, .. } = &seen.heal.adoption;
+    let AdoptionSeen { obstacle, wal, sqlite, sqlite_mib, since, .. } = &seen.adoption;
     let is_stopped = seen.is_stopped(role);
-    let unhealthy = &seen.heal.restart.health.unhealthy;
+    let unhealthy = &seen.restart.health.unhealthy;
     // etcd's log appears when the migration begins, and k3s renames sqlite's file when etcd has every key.
     let is_migrated = wal.yes().is_some() && sqlite.is_absent();
     let is_half_migrated = wal.yes().is_some() && sqlite.yes().is_some();
@@ -369,7 +369,7 @@ fn describe_step(step: AdoptionStep) -> Why {
 /// What this machine gossips about its adoption. `record` is the ledger as it is on disk.
 pub fn claim(seen: &Observed, record: &Record) -> Option<Box<AdoptionClaim>> {
     let Adoption { step, order, failed, .. } = record.adoption.as_ref()?;
-    let current_obstacle = seen.heal.adoption.obstacle.yes().filter(|_| *step == Watching);
+    let current_obstacle = seen.adoption.obstacle.yes().filter(|_| *step == Watching);
     Some(Box::new(AdoptionClaim {
         order: *order,
         watched: *step != Done,
@@ -383,7 +383,7 @@ pub fn claim(seen: &Observed, record: &Record) -> Option<Box<AdoptionClaim>> {
 mod tests {
     use super::*;
     use crate::decide::heal::tests::healer;
-    use crate::decide::tests::{heal_of, record, settings};
+    use crate::decide::tests::{record, settings};
 
     #[test]
     fn a_large_sqlite_file_gets_more_time_to_move() {
@@ -393,7 +393,7 @@ mod tests {
         record(&mut seen).adoption = Some(Adoption { step, sqlite: true, order: 0, failed: None });
         let since = seen.now;
         for (sqlite_mib, seconds, goes_on) in [(10, 400, false), (5_000, 400, true), (5_000, 5_400, false)] {
-            heal_of(&mut seen).adoption =
+            seen.adoption =
                 AdoptionSeen { sqlite: Known::Yes(()), sqlite_mib, since, ..AdoptionSeen::default() };
             seen.now = since + Duration::from_secs(seconds);
             let plan = format!("{:?}", decide(&seen, &ours).unwrap());

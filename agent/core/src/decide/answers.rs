@@ -26,7 +26,7 @@ impl Observed {
             record: &self.record,
             peers: &self.peers,
             k3s: &self.k3s,
-            restart: &self.heal.restart,
+            restart: &self.restart,
             condition: &self.condition,
             nodes: &self.heal.nodes,
             requests: &self.heal.requests,

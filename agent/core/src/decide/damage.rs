@@ -303,7 +303,7 @@ fn newest_backup(seen: &Observed) -> Option<String> {
     let own = seen.condition.backups.as_ref()?;
     let all = seen.live_members().filter_map(|claim| claim.backup.as_ref()).chain([own]);
     let (made, id) = all.filter_map(|backup| Some((made_at(&backup.newest)?, &backup.newest))).max()?;
-    let minutes = seen.heal.now_unix.saturating_sub(made).max(0) / 60;
+    let minutes = seen.now_unix.saturating_sub(made).max(0) / 60;
     Some(format!("The newest backup is {id}, {minutes} min old"))
 }
 

@@ -117,7 +117,7 @@ fn find_arrival_blocker(seen: &Observed, settings: &Settings, plan: &Plan) -> Op
 
     // A dedicated load balancer runs no k3s and has no role, so it has arrived by now.
     let role = seen.record.role()?;
-    if !seen.heal.restart.health.runs_pods() {
+    if !seen.restart.health.runs_pods() {
         return Some(ArrivalBlocker::Pods);
     }
     if role == Role::Server {

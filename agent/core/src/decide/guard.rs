@@ -60,7 +60,7 @@ impl GuardFacts {
             name: seen.node.name.clone(),
             address: seen.node.address,
             is_healer: false,
-            certificate_secs_left: seen.heal.restart.certificate_secs_left.clone(),
+            certificate_secs_left: seen.restart.certificate_secs_left.clone(),
             nodeless_for: seen.age(seen.heal.since.nodeless),
             is_rolling_back: (is_release_rollback_staged(seen) || is_settings_rollback_staged(seen))
                 && !seen.k3s.votes(),
@@ -73,7 +73,7 @@ impl GuardFacts {
                 Some(Blocker::Wrong(_) | Blocker::Restored(_))
             ),
             learner: seen.k3s.learner,
-            unreadable: seen.heal.restart.settings.unreadable.clone(),
+            unreadable: seen.restart.settings.unreadable.clone(),
         }
     }
 }

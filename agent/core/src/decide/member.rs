@@ -112,7 +112,7 @@ fn plan_while_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let Case { seen, settings, certificate, role } = *case;
     // When the machine is Ready for the first time, record that, with the release that it runs.
     if !seen.record.served {
-        let ran = seen.heal.restart.release.running.clone();
+        let ran = seen.restart.release.running.clone();
         let next = Record { served: true, ran, ..Record::clone(&seen.record) };
         let why =
             Why::new(Rule::Joined, "this machine is in the cluster and Ready", "there is nothing to do");
@@ -187,9 +187,9 @@ fn plan_during_shutdown(case: &Case<'_>, mut notes: Vec<Why>) -> Plan {
 /// Saves the release that has passed its trial.
 fn save_proven_release(case: &Case<'_>) -> Option<Box<Record>> {
     let seen = case.seen;
-    let running = seen.heal.restart.release.running.as_ref()?;
+    let running = seen.restart.release.running.as_ref()?;
     let is_new_and_healthy =
-        seen.record.ran.as_ref() != Some(running) && seen.heal.restart.health.unhealthy.is_none();
+        seen.record.ran.as_ref() != Some(running) && seen.restart.health.unhealthy.is_none();
     is_new_and_healthy.then(|| Box::new(Record { ran: Some(running.clone()), ..Record::clone(&seen.record) }))
 }
 

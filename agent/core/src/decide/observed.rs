@@ -5,8 +5,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::facts::{AnnulRequest, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Watch};
+use super::change::RestartSeen;
+use super::facts::{
+    AdoptionSeen, AnnulRequest, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, PauseSeen, Watch,
+};
 use super::heal::HealSeen;
+use super::recover::RestoreSeen;
 use crate::database::DatabaseSeen;
 use crate::feature::{Condition, Features};
 use crate::founding::{HashedParameters, PermissionSeen};
@@ -20,6 +24,8 @@ pub struct Observed {
     pub database: Known<DatabaseSeen>,
     /// Time since boot.
     pub now: Instant,
+    /// The wall clock, in seconds since 1970. It is used for example to end a pause, and to display ages.
+    pub now_unix: i64,
     /// Random bits for the id of a cluster that this node may propose.
     pub fresh_cluster_id: ClusterId,
     pub node: NodeFacts,
@@ -45,8 +51,13 @@ pub struct Observed {
     pub api: BTreeMap<String, Known<CaHash>>,
     /// k3s on this machine.
     pub k3s: K3sSeen,
-    /// The facts for healing, planned restarts, leaving and recovery.
+    /// The cluster's membership, and the requests to change this machine's part in it.
     pub heal: Arc<HealSeen>,
+    pub restart: RestartSeen,
+    pub restore: RestoreSeen,
+    pub adoption: AdoptionSeen,
+    /// The newest `muster pause` or `muster resume`.
+    pub pause: Option<PauseSeen>,
     pub discovery: DiscoverySeen,
     /// The features' own state. Only `features.rs` and the engine call the features.
     pub features: Arc<Features>,

@@ -73,7 +73,7 @@ fn continues_after_rollback(seen: &Observed, _: &Settings) -> Option<RuleResult>
     if !looks_rolled_back || must_park {
         return None;
     }
-    let now = seen.heal.now_unix;
+    let now = seen.now_unix;
     if seen.record.rolled_back_unix.is_some_and(|last| last.abs_diff(now) < ROLLBACK_INTERVAL_SECONDS) {
         return None;
     }

@@ -85,7 +85,7 @@ fn gossiped_order(claim: &Claim) -> Option<&Pause> {
 
 impl Observed {
     pub fn is_paused(&self) -> bool {
-        self.heal.pause.as_ref().is_some_and(PauseSeen::is_in_force)
+        self.pause.as_ref().is_some_and(PauseSeen::is_in_force)
     }
 }
 
@@ -99,7 +99,7 @@ pub(super) fn advise_if_paused(seen: &Observed) -> Option<Cow<'static, str>> {
 
 /// Saves a newer order, or its expiry. A parked machine does not write its ledger.
 pub(super) fn save(seen: &Observed, plan: &mut Plan) {
-    let Some(PauseSeen { order, .. }) = &seen.heal.pause else { return };
+    let Some(PauseSeen { order, .. }) = &seen.pause else { return };
     if plan.phase != Phase::Parked && seen.record.pause.as_ref() != Some(order) {
         plan.commit.get_or_insert_with(|| Box::new(Record::clone(&seen.record))).pause = Some(order.clone());
     }
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
     use crate::control_loop::{OwnFacts, build_claim};
     use crate::decide::heal::tests::healer;
-    use crate::decide::tests::{decide, heal_of, record, settings, view};
+    use crate::decide::tests::{decide, record, settings, view};
     use crate::founding::testing::id;
     use crate::types::ClusterId;
 
@@ -140,7 +140,7 @@ mod tests {
 
         /// Plays a tick, and returns whether the cluster is paused.
         fn tick(&mut self, request: Option<&Pause>, now_unix: i64) -> bool {
-            heal_of(&mut self.0).pause = self.1.observe(&self.0, request, now_unix);
+            self.0.pause = self.1.observe(&self.0, request, now_unix);
             if let Some(next) = decide(&self.0, &settings(&[])).commit {
                 *record(&mut self.0) = *next;
             }

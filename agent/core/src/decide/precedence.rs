@@ -138,7 +138,7 @@ fn find_new_use_period(seen: &Observed, settings: &Settings) -> Option<UsePeriod
     let is_winner_starting = list_live_servers(seen, Precedence::Theirs).next().is_some();
     let may_have_winner = is_winner_starting || is_address_with_stranger(seen, &certificate.cluster_id);
     let delay = if may_have_winner { settings.healing.grace.max(SETTLING_TIME) } else { SETTLING_TIME };
-    (seen.age(since.prevailing) >= delay).then(|| period(Some(seen.heal.now_unix)))
+    (seen.age(since.prevailing) >= delay).then(|| period(Some(seen.now_unix)))
 }
 
 /// Whether a machine outside the cluster holds the floating address. It may be a server of a cluster that gossip has

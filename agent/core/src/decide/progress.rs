@@ -127,7 +127,7 @@ fn escalate_to_operator(why: &Why, waited: Duration) -> Why {
 mod tests {
     use super::*;
     use crate::decide::heal::tests::healer;
-    use crate::decide::tests::{heal_of, pause, settings};
+    use crate::decide::tests::{pause, settings};
     use crate::status::findings::find_operator_task;
     use crate::status::{Status, note_overdue_warnings, testing};
     use crate::types::{ResolvedBy, SECTIONS};
@@ -138,7 +138,7 @@ mod tests {
     fn calls_after(rule: Rule, seconds: u64, is_paused: bool) -> bool {
         let ours = settings(&[]);
         let (mut seen, _) = healer(&ours);
-        heal_of(&mut seen).pause = pause().filter(|_| is_paused);
+        seen.pause = pause().filter(|_| is_paused);
         let mut plan = waits(Phase::Serving, Why::new(rule, "", ""), STEADY_TICK);
 
         let mut waits = Waits::default();

@@ -7,12 +7,13 @@ use std::sync::Arc;
 
 use super::admission::queue::StallTimer;
 use super::adoption::AdoptionSeen;
-use super::change::{Check, SettingsTrial, SettingsVerdict, Trial, UntestedSettings, is_on_trial};
-use super::features::find_hazard;
-use super::heal::{
-    HealSeen, LeaseHolder, NodeSeen, Order, OwnSeen, Reach, Requests, RestartSeen, RestoreSeen,
+use super::change::{
+    Check, RestartSeen, SettingsTrial, SettingsVerdict, Trial, UntestedSettings, is_on_trial,
 };
+use super::features::find_hazard;
+use super::heal::{HealSeen, LeaseHolder, NodeSeen, Order, OwnSeen, Reach, Requests};
 use super::pause::PauseTimer;
+use super::recover::RestoreSeen;
 use super::since::vanished::{self, ReadyPoller};
 use super::since::{Departures, Since, TerminatedPollers, Watcher, track_since};
 use super::{AnnulRequest, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Observed, database};
@@ -32,6 +33,7 @@ use crate::types::{
 #[derive(Debug)]
 pub struct Readings {
     pub now: Instant,
+    pub now_unix: i64,
     pub fresh_cluster_id: ClusterId,
     /// Random bits for the jitter of the backoff after this machine's attempt to found a cluster was overtaken.
     pub random_bits: u64,
@@ -51,6 +53,12 @@ pub struct Readings {
     pub discovery: DiscoverySeen,
     pub features: Features,
     pub heal: HealReadings,
+    pub restart: RestartSeen,
+    /// `None` in the simulator, which has no workloads and sets `restart.health` itself.
+    pub trial: Option<TrialReading>,
+    pub restore: RestoreSeen,
+    /// The adoption of another installer's k3s. [`Memory::observe`] fills in its `since`.
+    pub adoption: AdoptionSeen,
 }
 
 /// The readings for healing. [`HealSeen`] and [`OwnSeen`] describe the fields of the same name.
@@ -69,15 +77,7 @@ pub struct HealReadings {
     pub log_end: Option<LogEnd>,
     pub status_in_log: MemberStatus,
     pub revision: Option<u64>,
-    pub restart: RestartSeen,
-    /// `None` in the simulator, which has no workloads and sets `restart.health` itself.
-    pub trial: Option<TrialReading>,
     pub requests: Requests,
-    /// The wall clock, in seconds since 1970. It is used to end a pause of the cluster.
-    pub now_unix: i64,
-    pub restore: RestoreSeen,
-    /// The adoption of another installer's k3s. [`Memory::observe`] fills in its `since`.
-    pub adoption: AdoptionSeen,
 }
 
 /// A serving server's latest reading of the cluster's Leases and Nodes. By default everything is unknown.
@@ -187,7 +187,7 @@ impl Memory {
 
     /// Updates the timers and trials, and returns the readings with their ages and verdicts.
     pub fn observe(&mut self, readings: Readings, settings: &Settings) -> Observed {
-        let Readings { now, record, mut peers, k3s, discovery, mut heal, .. } = readings;
+        let Readings { now, record, mut peers, k3s, discovery, heal, .. } = readings;
         // Correct gossip's view for the machines that are known to be terminated or gone.
         self.terminated.mark_as_silent(&heal.instances, &mut peers);
         vanished::mark_as_silent(&heal.vanished, &mut peers);
@@ -212,7 +212,12 @@ impl Memory {
             api: readings.api,
             features: Arc::default(),
             condition: Condition::default(),
-            // The healing facts are derived from all the others, below.
+            now_unix: readings.now_unix,
+            restart: readings.restart,
+            restore: readings.restore,
+            adoption: readings.adoption,
+            // These are derived from all the others, below.
+            pause: None,
             heal: Arc::default(),
         };
         if settings.k3s.datastore.is_some() {
@@ -221,9 +226,21 @@ impl Memory {
         track_since(&mut self.store_read_since, now, seen.permission.store.yes().is_some());
         seen.watch.store_read_since = self.store_read_since;
         self.track_adoption_step(&seen.record, now);
-        heal.adoption.since = self.adoption_step_since;
+        seen.adoption.since = self.adoption_step_since;
 
-        self.add_healing_and_features(&mut seen, heal, readings.features, settings);
+        // Each step may read what the earlier ones have added.
+        seen.pause = self.pause.observe(&seen, heal.requests.pause.as_ref(), seen.now_unix);
+        seen.heal = Arc::new(heal.interpret(&seen));
+        self.add_features(&mut seen, readings.features);
+        seen.restart.settings.runs_failed_settings |= seen.condition.revision.must_restart_now;
+        if let Some(trial) = readings.trial {
+            self.advance_trials(&mut seen, trial);
+        }
+        self.add_healing_ages(&mut seen, settings);
+        if is_on_trial(&seen) {
+            self.watcher.reset_not_serving_timer(&mut seen.watch);
+        }
+        seen.restart.stalled = self.stalls.observe(&seen);
         seen
     }
 
@@ -236,57 +253,20 @@ impl Memory {
         }
     }
 
-    /// Adds the healing facts and the features to `seen`. Each step may read what the earlier ones have added.
-    fn add_healing_and_features(
-        &mut self,
-        seen: &mut Observed,
-        mut heal: HealReadings,
-        features: Features,
-        settings: &Settings,
-    ) {
-        let trial = heal.trial.take();
-        let pause = self.pause.observe(seen, heal.requests.pause.as_ref(), heal.now_unix);
-        *Arc::make_mut(&mut seen.heal) = HealSeen { pause, ..heal.interpret(seen) };
-
-        self.add_features(seen, features);
-        if seen.condition.revision.must_restart_now {
-            Arc::make_mut(&mut seen.heal).restart.settings.runs_failed_settings = true;
-        }
-        if let Some(trial) = trial {
-            self.advance_trials(seen, trial);
-        }
-        self.add_healing_ages(seen, settings);
-
-        // Forget this machine's own drain once pods may return, because it is then no longer empty.
-        if !seen.needs_own_drain() {
-            Arc::make_mut(&mut seen.heal).drained.take_if(|name| *name == seen.node.name);
-        }
-        if is_on_trial(seen) {
-            self.watcher.reset_not_serving_timer(&mut seen.watch);
-        }
-        let stalled = self.stalls.observe(seen);
-        Arc::make_mut(&mut seen.heal).restart.stalled = stalled;
-    }
-
     /// Advances the health checks that follow a restart of k3s, and adds their state to `seen`.
     fn advance_trials(&mut self, seen: &mut Observed, reading: TrialReading) {
-        // The healing facts are taken out of `seen`, so that they can be changed while the rest is borrowed.
-        let mut heal = std::mem::take(Arc::make_mut(&mut seen.heal));
-
-        self.trial.observe(seen, &heal, reading.kubelet_release.as_deref());
+        self.trial.observe(seen, reading.kubelet_release.as_deref());
         if let Some((check, saved_workloads)) = reading.check {
             self.unsaved_workloads = self.trial.record_check(check, saved_workloads);
         }
-        heal.restart.health = self.trial.health(seen.now);
+        seen.restart.health = self.trial.health(seen.now);
 
         if self.settings_version != reading.settings_version {
             self.settings_version = reading.settings_version;
             self.settings_trial = SettingsTrial::default();
         }
-        self.settings_verdict = self.settings_trial.observe(seen, &heal.restart, reading.untested_settings);
-        heal.restart.settings.trial_started_at = self.settings_trial.began();
-
-        *Arc::make_mut(&mut seen.heal) = heal;
+        self.settings_verdict = self.settings_trial.observe(seen, &seen.restart, reading.untested_settings);
+        seen.restart.settings.trial_started_at = self.settings_trial.began();
     }
 
     /// Updates healing's timers, and adds them to `seen`, with the verdicts on the servers and the departed machines.
@@ -298,6 +278,11 @@ impl Memory {
         self.since.update(seen, &mut heal, wanted_servers, settings.healing.grace);
         heal.departed = self.departures.announce(seen, &heal);
         *Arc::make_mut(&mut seen.heal) = heal;
+
+        // Forget this machine's own drain once pods may return, because it is then no longer empty.
+        if !seen.needs_own_drain() {
+            Arc::make_mut(&mut seen.heal).drained.take_if(|name| *name == seen.node.name);
+        }
     }
 }
 
@@ -347,14 +332,9 @@ impl HealReadings {
                 wal: self.wal,
                 tombstone: self.tombstone,
             },
-            restart: self.restart,
             requests: self.requests,
-            restore: self.restore,
-            adoption: self.adoption,
-            now_unix: self.now_unix,
             since: Since::default(),
             server_verdicts: None,
-            pause: None,
         }
     }
 

@@ -6,7 +6,7 @@
 
 use std::net::IpAddr;
 
-use super::heal::ReleaseSeen;
+use super::change::ReleaseSeen;
 use crate::gossip::{Claim, PeerView, Role};
 use crate::k3s::step::{
     Release, adds_gateway_api, can_open_etcd_data, check_data_compatibility, check_upgrade, may_roll_back,

@@ -13,7 +13,7 @@ use crate::types::{Known, Rule, Switch, Why};
 pub(in crate::decide) fn is_due(seen: &Observed) -> bool {
     let Some((adoption, role)) = seen.record.adoption.as_ref().zip(seen.record.role()) else { return false };
     let is_ordered = adoption.step == Watching && adoption.order > 0 && adoption.failed.is_none();
-    let is_unblocked = || seen.heal.adoption.obstacle.is_absent() && explain_wait(seen, role).is_none();
+    let is_unblocked = || seen.adoption.obstacle.is_absent() && explain_wait(seen, role).is_none();
     adoption.step == Switching(Switch::Service) || (is_ordered && is_unblocked())
 }
 
@@ -22,7 +22,7 @@ pub(in crate::decide) fn explain_wait(seen: &Observed, role: Role) -> Option<Cow
     if let Some(next) = admission::find_wait_before_turn_request(seen, Operation::TakeOver) {
         return Some(next);
     }
-    if let Known::Unknown(unread) = &seen.heal.adoption.obstacle {
+    if let Known::Unknown(unread) = &seen.adoption.obstacle {
         return Some(format!("waits, because it {unread}").into());
     }
     if role == Role::Agent && seen.other_servers().next().is_none() {

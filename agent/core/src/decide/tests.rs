@@ -508,7 +508,7 @@ fn a_reimaged_machine_is_let_in_only_when_its_old_self_is_dead_and_quorum_stays(
     view(&mut seen).peers.get_mut(&id(3)).unwrap().live = false;
     assert_eq!(evidence(&seen), Some(true));
     let mut paused = seen.clone();
-    heal_of(&mut paused).pause = pause();
+    paused.pause = pause();
     assert!(!removes(&paused));
     let mut rejoins = seen.clone();
     view(&mut rejoins).peers.get_mut(&id(7)).unwrap().claim_mut().eligible = true;
@@ -717,7 +717,7 @@ fn a_refused_agent_is_stopped_only_for_a_password_that_it_has_not_tried() {
         record(&mut seen).data = data;
         for (is_refused, is_untried) in [(true, true), (true, false), (false, true)] {
             seen.k3s.faults = Vec::from_iter(is_refused.then(|| refusal.clone()));
-            heal_of(&mut seen).restart.is_password_untried = is_untried;
+            seen.restart.is_password_untried = is_untried;
 
             let stops = decide(&seen, &ours).acts.contains(&Act::Stop { role: Role::Agent });
             assert_eq!(stops, is_refused && is_untried, "{:?}", seen.record.data);

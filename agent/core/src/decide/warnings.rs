@@ -8,7 +8,7 @@ use crate::types::{Rule, Why, listed};
 /// The warnings that this machine reports, about itself and about what it sees of the cluster.
 pub fn of_machine(seen: &Observed) -> impl Iterator<Item = Why> {
     let ports = seen.host.closed_ports.iter().map(ClosedPort::why);
-    let start_hazards = seen.heal.restart.hazards.iter().map(StartHazard::why);
+    let start_hazards = seen.restart.hazards.iter().map(StartHazard::why);
     // The census is the last list of all Nodes. Each Node needs a range of the pod network.
     let few_pod_ranges = seen.heal.census.as_ref().and_then(|census| census.warn_of_few_ranges());
     ports
@@ -35,7 +35,7 @@ fn warn_of_unsupported_peers(seen: &Observed) -> Option<Why> {
 }
 
 fn warn_of_broken_workloads(seen: &Observed) -> Option<Why> {
-    let (first, others) = seen.heal.restart.health.broken_workloads.split_first()?;
+    let (first, others) = seen.restart.health.broken_workloads.split_first()?;
     let mut detail = format!("{first} has had no ready pod for more than 10 minutes");
     if !others.is_empty() {
         detail += &format!(", like {} more of the system", others.len());

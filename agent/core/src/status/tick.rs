@@ -150,10 +150,10 @@ fn describe_k3s(seen: &Observed, role: Role, version: String) -> StatusK3s {
     StatusK3s {
         unit: unit_state(unit).to_owned(),
         version,
-        next: seen.heal.restart.release.staged.clone(),
+        next: seen.restart.release.staged.clone(),
         // The feature for upgrades fills this in.
         old_cgroups: false,
-        unhealthy: seen.heal.restart.health.find_obstacle().is_some(),
+        unhealthy: seen.restart.health.find_obstacle().is_some(),
         voter: if is_server { seen.k3s.voter.yes().copied() } else { None },
         ready: seen.k3s.ready.yes().copied(),
         api: if is_server { seen.k3s.api.yes().copied() } else { None },
@@ -241,7 +241,7 @@ pub fn parked_status(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64
 }
 
 fn describe_pause(seen: &Observed) -> Option<StatusPause> {
-    let pause = seen.heal.pause.as_ref()?;
+    let pause = seen.pause.as_ref()?;
     let Pause { number, by, reason, cluster, .. } = &pause.order;
     let in_force = pause.is_in_force();
 

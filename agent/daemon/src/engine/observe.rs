@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_core::decide::heal::{LeaveRequest, Requests};
 use muster_core::decide::standstill::advise_other_networks;
-use muster_core::decide::{AnnulRequest, HealReadings, HostSeen, K3sSeen, NodeFacts, Readings};
+use muster_core::decide::{AnnulRequest, HostSeen, K3sSeen, NodeFacts, Readings};
 use muster_core::founding::PermissionSeen;
 use muster_core::gossip::{PeerView, Role};
 use muster_core::ledger::{Data, Record};
@@ -44,11 +44,15 @@ impl RealWorld {
         self.reporter.warnings.extend(faults);
 
         let adoption = self.read_adoption(&record, adoption_request);
-        let heal = HealReadings { adoption, ..self.read_healing(now, &record, &peers, &k3s, requests).await };
+        let heal = self.read_healing(now, &record, &peers, &k3s, requests).await;
+        let restart = self.read_restarts(now, &record);
+        let trial = self.read_trial();
+        let restore = self.read_restore(&record).await;
         let (drivers, context) = self.split_off_drivers();
         let features = drivers.read(Tick { now, record: &record, peers: &peers, k3s: &k3s }, context).await;
         Readings {
             now,
+            now_unix: clock::wall_seconds(),
             fresh_cluster_id: ClusterId::from_digest(&random),
             random_bits,
             node: self.node_facts(&record),
@@ -64,6 +68,10 @@ impl RealWorld {
             database: self.database.read(now, &record, &self.settings),
             features,
             heal,
+            restart,
+            trial: Some(trial),
+            restore,
+            adoption,
             k3s,
             record: Arc::new(record),
             peers: Arc::new(peers),

@@ -2,7 +2,7 @@
 
 use muster_core::control_loop::{Outcome, World};
 use muster_core::decide::change::MachineHealth;
-use muster_core::decide::heal::RestartSeen;
+use muster_core::decide::change::RestartSeen;
 use muster_core::gossip::Claim;
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::Record;

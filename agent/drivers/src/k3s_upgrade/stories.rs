@@ -37,7 +37,7 @@ impl Story for World {
         Expected::new("Restart", &[Own("release"), Members, Turn, Answers, Configuration]),
     ];
     const FACTS: &[OwnFact] = &[
-        OwnFact { name: "release", make_unknown: |readings| readings.heal.restart.release.running = None },
+        OwnFact { name: "release", make_unknown: |readings| readings.restart.release.running = None },
         OwnFact {
             name: "version of etcd",
             make_unknown: |readings| readings.features.get_mut::<K3sUpgrade>().etcd_minor_version = None,
@@ -70,7 +70,7 @@ impl Story for World {
 
     fn edit_readings(&mut self, _: &Outside, readings: &mut Readings) {
         let is_ordered = readings.record.wanted_upgrade().is_some();
-        let release = &mut readings.heal.restart.release;
+        let release = &mut readings.restart.release;
         release.running = Some(if self.runs_new { NEW } else { OLD }.into());
         release.staged = (is_ordered && !self.runs_new).then(|| NEW.into());
         for other in claims_of(readings) {

@@ -67,7 +67,7 @@ fn a_fragmented_file_waits_for_the_usual_turn() {
             NO_TURN,
             PAUSED,
             ("little is free", |seen| read(seen, usage(85, 78), &[])),
-            ("it has just restarted", |seen| heal_of(seen).restart.restarted_at = Some(seen.now)),
+            ("it has just restarted", |seen| seen.restart.restarted_at = Some(seen.now)),
         ],
     );
 

@@ -68,7 +68,7 @@ fn each_doubt_leaves_the_machine_to_kubernetes() {
         ("it answers the other one", |seen| peer(seen, 2).failover = Some(Box::default())),
         ("the witness is silent", |seen| view(seen).peers.get_mut(&id(2)).unwrap().live = false),
         ("half seem dead", |seen| facts(seen).unreachable.extend([address(8), address(9)])),
-        ("a pause", |seen| heal_of(seen).pause = pause()),
+        ("a pause", |seen| seen.pause = pause()),
         ("an older cluster", |seen| facts(seen).origin = Some(Origin::Older)),
         ("an unknown origin", |seen| facts(seen).origin = None),
         ("switched off", |seen| facts(seen).setting = Some(false)),

@@ -35,11 +35,7 @@ fn a_release_begins_when_every_server_has_it_and_the_others_are_well() {
             |seen| facts_of::<K3sUpgrade>(seen).unfit_reason = Some("cgroup v1".into()),
             false,
         ),
-        (
-            "DNS has just stopped",
-            |seen| heal_of(seen).restart.health.stopped_workload = Some("coredns".into()),
-            false,
-        ),
+        ("DNS has just stopped", |seen| seen.restart.health.stopped_workload = Some("coredns".into()), false),
         ("one has another release", |seen| other(seen).restart.next = Some("v1.38.0+k3s1".into()), false),
         ("one has the old one alone", |seen| other(seen).restart.next = None, false),
         (
@@ -75,12 +71,12 @@ fn a_release_begins_when_every_server_has_it_and_the_others_are_well() {
         (
             "it leads etcd, and another one is due",
             |seen| {
-                heal_of(seen).restart.is_etcd_leader = true;
+                seen.restart.is_etcd_leader = true;
                 other(seen).restart.due = true;
             },
             false,
         ),
-        ("it leads etcd, and is the last", |seen| heal_of(seen).restart.is_etcd_leader = true, true),
+        ("it leads etcd, and is the last", |seen| seen.restart.is_etcd_leader = true, true),
     ];
     for (what, change, may) in cases {
         let mut seen = seen.clone();
@@ -93,7 +89,7 @@ fn a_release_begins_when_every_server_has_it_and_the_others_are_well() {
 fn a_restart_for_other_certificates_starts_no_release_that_waits() {
     let ours = settings(&[]);
     let mut seen = all_ready(&ours);
-    heal_of(&mut seen).restart.certificate_secs_left = Known::Yes(20 * 86_400);
+    seen.restart.certificate_secs_left = Known::Yes(20 * 86_400);
     assert!(restarts(&seen, &ours), "both at once");
     other(&mut seen).restart.next = None;
     let acts = decide(&seen, &ours).acts;
@@ -133,7 +129,7 @@ pub fn upgrading() -> Observed {
     let mut seen = in_its_turn();
     let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
     record(&mut seen).upgrade = Some(muster_core::types::Upgrade::new(1, NEW, cluster));
-    let release = &mut heal_of(&mut seen).restart.release;
+    let release = &mut seen.restart.release;
     (release.running, release.staged) = (Some("v1.36.3+k3s1".into()), Some(NEW.into()));
     [2, 3].into_iter().for_each(|number| peer(&mut seen, number).restart.next = Some(NEW.into()));
     seen
@@ -158,14 +154,14 @@ fn no_server_restarts_while_another_one_leaves() {
 #[test]
 fn changed_settings_pass_their_trial_before_a_release_is_started() {
     let changed: Obstacle =
-        ("settings have changed", |seen| heal_of(seen).restart.changed_settings = vec!["tls-san".into()]);
+        ("settings have changed", |seen| seen.restart.changed_settings = vec!["tls-san".into()]);
     let tried: Obstacle =
-        ("they are on trial", |seen| heal_of(seen).restart.settings.trial_started_at = Some(seen.now));
+        ("they are on trial", |seen| seen.restart.settings.trial_started_at = Some(seen.now));
     let mut seen = upgrading();
     happens_unless(&seen, upgrades, &[changed, tried]);
 
     changed.1(&mut seen);
-    heal_of(&mut seen).restart.files_changed_at = Some(seen.now);
+    seen.restart.files_changed_at = Some(seen.now);
     let applies = |seen: &Observed| acts(seen).contains(&Act::Restart { role: Role::Server, next: false });
     assert!(applies(&seen), "the order for the upgrade ends the operator's time");
     seen.k3s.members = Known::Yes(seen.view().core.members()[..2].to_vec());
@@ -177,8 +173,7 @@ fn changed_settings_pass_their_trial_before_a_release_is_started() {
 
 #[test]
 fn unknown_settings_are_recorded_by_a_restart_before_a_release_is_started() {
-    let lost: Obstacle =
-        ("the record is lost", |seen| heal_of(seen).restart.settings.is_start_record_lost = true);
+    let lost: Obstacle = ("the record is lost", |seen| seen.restart.settings.is_start_record_lost = true);
     let mut seen = upgrading();
     happens_unless(&seen, upgrades, &[lost]);
     lost.1(&mut seen);
@@ -186,9 +181,9 @@ fn unknown_settings_are_recorded_by_a_restart_before_a_release_is_started() {
         &seen,
         |act| *act == Act::Restart { role: Role::Server, next: false },
         &[
-            ("no release waits", |seen| heal_of(seen).restart.release.staged = None),
+            ("no release waits", |seen| seen.restart.release.staged = None),
             ("a restart has not helped", |seen| {
-                heal_of(seen).restart.restarted_at = Some(seen.now - Duration::from_secs(90));
+                seen.restart.restarted_at = Some(seen.now - Duration::from_secs(90));
             }),
         ],
     );
@@ -199,7 +194,7 @@ fn a_restored_cluster_requests_the_release_of_its_backup_and_no_downgrade() {
     let (mut seen, born) = healer(&settings(&[]));
     facts_of::<K3sUpgrade>(&mut seen).restored_release = Some("v1.37.1+k3s1".into());
     let mut request_while_running = |release: &str| {
-        heal_of(&mut seen).restart.release.running = Some(release.into());
+        seen.restart.release.running = Some(release.into());
         find_newer_request(view_of(&seen), &born).map(|request| request.release)
     };
 

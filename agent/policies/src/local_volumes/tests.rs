@@ -70,7 +70,7 @@ fn only_an_expendable_claim_of_a_machine_that_is_gone_is_freed() {
     let mut gone = with_claim("node9", false, true);
     assert!(matches!(plan_step(&gone), Some(VolumeStep::ReplaceClaim { claim, .. }) if claim == CLAIM));
 
-    heal_of(&mut gone).pause = pause();
+    gone.pause = pause();
     assert_eq!(plan_step(&gone), None);
     assert_eq!(plan_step(&with_claim("node9", true, true)), None, "it has its Node");
     assert_eq!(plan_step(&with_claim("node2", false, true)), None, "it registers its Node again");

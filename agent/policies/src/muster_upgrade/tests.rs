@@ -3,8 +3,8 @@ use muster_core::ledger::Data;
 
 use super::*;
 use crate::testing::{
-    NO_TURN, Obstacle, SILENT, certified, decide, facts_of, find_step, happens_unless, heal_of, hears,
-    in_its_turn, node3, peer, record, server, settings, step_of,
+    NO_TURN, Obstacle, SILENT, certified, decide, facts_of, find_step, happens_unless, hears, in_its_turn,
+    node3, peer, record, server, settings, step_of,
 };
 
 pub fn muster(seen: &Observed, stage: MusterStage) -> MusterProgress {
@@ -89,7 +89,7 @@ fn an_agent_says_that_it_waits_for_a_server_that_fell_silent_in_an_upgrade_of_mu
 #[test]
 fn no_server_restarts_for_settings_while_another_one_leaves_or_its_own_muster_is_on_trial() {
     let mut seen = in_its_turn();
-    heal_of(&mut seen).restart.changed_settings = vec!["tls-san".to_owned()];
+    seen.restart.changed_settings = vec!["tls-san".to_owned()];
     let leaves: Obstacle =
         ("a server leaves", |seen| peer(seen, 3).asks = Some(muster_core::gossip::Ask::Leaving));
     let tries: Obstacle = ("it tries a new Muster", |seen| {

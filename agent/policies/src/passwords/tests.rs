@@ -125,7 +125,7 @@ fn lacks_a_server() -> Observed {
     let (old, new) = (Some("old".to_owned()), Some("new".to_owned()));
     facts_of::<Passwords>(&mut seen).ids =
         Some(PasswordsSeen { configured: new, running: old, ..Default::default() });
-    heal_of(&mut seen).restart.wanted_servers = 3;
+    seen.restart.wanted_servers = 3;
     heal_of(&mut seen).since.wrong_server_count = Some(seen.now);
     seen
 }
@@ -136,7 +136,7 @@ fn one_of_two_servers_restarts_only_if_no_third_one_is_coming() {
     assert!(!restarts(&lacks_a_server()));
     let reasons: [Obstacle; 3] = [
         ("there is no spare", |seen| peer(seen, 3).eligible = false),
-        ("no third one is wanted", |seen| heal_of(seen).restart.wanted_servers = 2),
+        ("no third one is wanted", |seen| seen.restart.wanted_servers = 2),
         ("the spare was not promoted in time", |seen| {
             seen.now += Duration::from_secs(600);
             let until = Some(seen.now + Duration::from_secs(5));

@@ -3,9 +3,7 @@ use muster_core::types::Phase;
 
 use super::network::{ProbeResult, Target};
 use super::*;
-use crate::testing::{
-    decide, derive_condition, facts_of, heal_of, healer, hears, record, server, settings, view_of,
-};
+use crate::testing::{decide, derive_condition, facts_of, healer, hears, record, server, settings, view_of};
 
 fn reading(start: i64, now_unix: i64) -> PodReading {
     PodReading {
@@ -23,7 +21,7 @@ fn answered(start: i64, since: i64, result: PodResult) -> PodReading {
 fn show(seen: &mut Observed, pods: TestStatus) {
     facts_of::<PodTests>(seen).test = pods;
     derive_condition(seen);
-    heal_of(seen).restart.health.pods = seen.condition.pods.clone();
+    seen.restart.health.pods = seen.condition.pods.clone();
 }
 
 #[test]
@@ -74,7 +72,7 @@ fn silence_holds_nothing_back_and_a_late_failure_is_reported_without_changing_th
     let plan = decide(&seen, &ours);
     let why = plan.why.iter().find(|why| why.rule == Rule::PodsDoNotStart).unwrap();
     assert!(why.detail.contains("no sandbox") && why.detail.contains("nodes.example"), "{why:?}");
-    assert!(why.next.contains("failurePolicy") && !seen.heal.restart.health.runs_pods());
+    assert!(why.next.contains("failurePolicy") && !seen.restart.health.runs_pods());
     assert!(plan.phase == Phase::Serving && plan.acts == healthy.acts);
 }
 
@@ -158,7 +156,7 @@ fn a_lasting_fault_of_the_network_is_reported_and_fails_the_test_if_it_is_this_m
             };
             let pods = test.update(seen.view(), reading);
             show(&mut seen, pods);
-            assert_eq!(seen.heal.restart.health.runs_pods(), runs_pods);
+            assert_eq!(seen.restart.health.runs_pods(), runs_pods);
         }
 
         let rule = report_tests(view_of(&seen)).pop().map(|why| why.rule);

@@ -3,7 +3,7 @@ use muster_core::decide::guard::{GuardFacts, confirm_step};
 use muster_core::types::Known;
 
 use super::*;
-use crate::testing::{act_of, facts_of, heal_of, healer, pause, settings, view_of};
+use crate::testing::{act_of, facts_of, healer, pause, settings, view_of};
 
 #[test]
 fn pruning_is_an_act_that_the_table_and_the_ledger_must_allow() {
@@ -17,7 +17,7 @@ fn pruning_is_an_act_that_the_table_and_the_ledger_must_allow() {
     assert!(confirm_step(&act, &seen.record, &facts).is_ok());
     assert!(confirm_step(&act, &seen.record.with_data(Data::None), &facts).is_err());
 
-    heal_of(&mut seen).pause = pause();
+    seen.pause = pause();
     assert!(
         Pruning::plan_while_serving(view_of(&seen), Role::Server).steps.is_empty()
             && admit_act(&seen, &act).is_err()
@@ -33,6 +33,6 @@ fn nothing_is_deleted_in_an_outage_or_a_pause() {
     assert_eq!(find_deletable(view_of(&down)), None);
 
     let mut paused = healer(&settings(&[])).0;
-    heal_of(&mut paused).pause = pause();
+    paused.pause = pause();
     assert_eq!(find_deletable(view_of(&paused)), None);
 }

@@ -47,7 +47,7 @@ fn a_server_reboots_only_if_it_asked_and_the_others_are_healthy() {
             ("it has no order", |seen| facts_of::<Reboots>(seen).order = RebootOrder::Absent),
             ("it did not ask", |seen| facts_of::<Reboots>(seen).is_needed = false),
             ("a package manager runs", |seen| facts_of::<Reboots>(seen).inhibitor = Some("dpkg runs".into())),
-            ("another k3s would start", |seen| heal_of(seen).restart.release.is_binary_replaced = true),
+            ("another k3s would start", |seen| seen.restart.release.is_binary_replaced = true),
         ],
     );
 }
@@ -59,7 +59,7 @@ fn a_machine_that_was_drained_for_a_reboot_gets_its_pods_back_in_a_pause() {
     nodes[0].order = Some(Order::Reboot);
     facts_of::<Reboots>(&mut seen).is_needed = true;
     facts_of::<Reboots>(&mut seen).order = RebootOrder::Since(seen.now);
-    heal_of(&mut seen).pause = pause();
+    seen.pause = pause();
     assert!(acts(&seen).iter().any(|act| matches!(act, Act::Heal { remedy: Remedy::Settle { .. }, .. })));
 }
 
@@ -155,11 +155,11 @@ fn nobody_is_told_to_restart_a_server_while_another_one_is_missing() {
     let mut seen = in_its_turn();
     seen.k3s.members = seen.k3s.members.clone().map(|members| members[..2].to_vec());
     view(&mut seen).peers.remove(&id(3));
-    let restart = &mut heal_of(&mut seen).restart;
+    let restart = &mut seen.restart;
     (restart.changed_settings, restart.wanted_servers) = (vec!["tls-san".into()], 3);
     facts_of::<Reboots>(&mut seen).is_needed = true;
     assert_eq!(by_hand(&seen), 0, "the third server is being replaced");
-    heal_of(&mut seen).restart.wanted_servers = 2;
+    seen.restart.wanted_servers = 2;
     assert_eq!(by_hand(&seen), 2, "the cluster is meant to have two");
     view(&mut seen).peers.get_mut(&id(2)).unwrap().live = false;
     assert_eq!(by_hand(&seen), 0, "the other one of two is silent");

@@ -87,7 +87,7 @@ fn servers_with_different_keys_need_a_person_and_are_not_restarted() {
         (["reencrypt_finished-b", "start-a", "start-a"], "restart k3s on the others"),
     ] {
         let mut seen = servers(1, shown);
-        heal_of(&mut seen).restart.changed_settings = vec!["debug".into()];
+        seen.restart.changed_settings = vec!["debug".into()];
         let plan = decide(&seen, &settings(&[]));
         assert_eq!((plan.phase, rule(&plan)), (Phase::Degraded, "secrets-keys-differ"), "{shown:?}");
         assert!(plan.acts.iter().all(|act| !matches!(act, Act::Restart { .. })), "{plan:?}");

@@ -1,7 +1,7 @@
 use muster_core::decide::Observed;
 
 use super::*;
-use crate::testing::{decide, facts_of, find_step, heal_of, healer, pause, settings};
+use crate::testing::{decide, facts_of, find_step, healer, pause, settings};
 
 #[test]
 fn stranded_pods_are_restarted_or_else_reported() {
@@ -21,7 +21,7 @@ fn stranded_pods_are_restarted_or_else_reported() {
     assert_eq!(restarts_and_reports(&without_healing), (false, true));
 
     let mut paused = seen.clone();
-    heal_of(&mut paused).pause = pause();
+    paused.pause = pause();
     assert_eq!(restarts_and_reports(&paused), (false, true));
 
     for (restarts, reports) in [(2, true), (1, false)] {

@@ -66,7 +66,7 @@ fn list_admitted(seen: &Observed) -> Vec<Operation> {
 
 fn wait(seen: &mut Observed, timer: &mut StallTimer, time: Duration) {
     seen.now += time;
-    heal_of(seen).restart.stalled = timer.observe(seen);
+    seen.restart.stalled = timer.observe(seen);
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn an_operation_that_has_not_begun_or_has_failed_holds_nothing() {
 #[test]
 fn a_stalled_operation_gives_up_the_lock_until_it_advances() {
     let (mut seen, mut timer) = (in_the_middle_of(Operation::UpgradeK3s), StallTimer::default());
-    heal_of(&mut seen).restart.release.staged = Some(NEW.into());
+    seen.restart.release.staged = Some(NEW.into());
     wait(&mut seen, &mut timer, Duration::ZERO);
     wait(&mut seen, &mut timer, STALL_LIMIT - Duration::from_secs(1));
     assert_eq!(list_admitted(&seen), [Operation::UpgradeK3s]);
@@ -189,7 +189,7 @@ fn k3s_and_muster_are_never_on_trial_together() {
         &seen,
         |act| step_of(act) == Some(MusterStep::Try),
         &[
-            ("k3s has just restarted", |seen| heal_of(seen).restart.restarted_at = Some(seen.now)),
+            ("k3s has just restarted", |seen| seen.restart.restarted_at = Some(seen.now)),
             ("its release is on trial", |seen| heal_of(seen).since.release_on_trial = Some(seen.now)),
         ],
     );

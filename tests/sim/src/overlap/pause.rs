@@ -46,7 +46,7 @@ impl World {
         let request = &mut self.machine(number).maintenance.pause;
         request.take_if(|order| seen.record.pause.as_ref().is_some_and(|saved| saved.rank() >= order.rank()));
         seen.heal.requests.pause.clone_from(request);
-        seen.heal.now_unix = self.now.since_origin().as_secs() as i64;
+        seen.now_unix = self.now.since_origin().as_secs() as i64;
     }
 
     /// A machine that does not work may still go back, and an operator's own commands still count.

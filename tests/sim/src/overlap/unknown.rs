@@ -66,7 +66,7 @@ impl Fact {
             Self::HealersLease => heal.survey.lease = unread(),
             Self::RestartLease => heal.survey.turn = unread(),
             Self::Probes => heal.survey.reach.clear(),
-            Self::Release => heal.restart.release.running = None,
+            Self::Release => seen.restart.release.running = None,
             Self::Keys => {
                 let keys = &mut seen.features.get_mut::<SecretsKey>().keys;
                 (keys.on_disk, keys.count) = (None, unread());

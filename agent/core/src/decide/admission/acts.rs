@@ -96,8 +96,7 @@ pub(in crate::decide) fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -
 /// "Unattended" means terminated or powered off, and a machine whose Node is already being deleted counts as that.
 pub fn leave_operation(seen: &Observed) -> Operation {
     let is_node_being_deleted = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
-    let is_broken =
-        seen.heal.restart.health.unhealthy.as_ref().is_some_and(|unhealthy| unhealthy.is_persistent);
+    let is_broken = seen.restart.health.unhealthy.as_ref().is_some_and(|unhealthy| unhealthy.is_persistent);
 
     if is_unattended(seen) || is_node_being_deleted {
         Operation::LeaveUnattended

@@ -17,7 +17,7 @@ pub const STALL_LIMIT: Duration = Duration::from_secs(600);
 pub fn list(seen: &Observed) -> Vec<QueueEntry> {
     let mut queue = list_reported(seen);
     for entry in &mut queue {
-        if entry.state == QueueState::Running && seen.heal.restart.stalled.contains(&entry.operation) {
+        if entry.state == QueueState::Running && seen.restart.stalled.contains(&entry.operation) {
             entry.state = QueueState::Blocked;
         }
     }

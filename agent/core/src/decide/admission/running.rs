@@ -186,7 +186,7 @@ fn check_quorum_without_us(seen: &Observed) -> Known<Why> {
 /// Holds an upgrade back until changed settings have been tried. Otherwise one restart would apply both, and a bad
 /// flag would be blamed on a good release. Once the binary is replaced, waiting no longer separates the two.
 fn settings_are_untried(seen: &Observed) -> Option<Cow<'static, str>> {
-    let restart = &seen.heal.restart;
+    let restart = &seen.restart;
     let is_untried = !restart.changed_settings.is_empty()
         || restart.settings.trial_started_at.is_some()
         || must_assume_settings_changed(seen.view());
@@ -199,7 +199,7 @@ fn settings_are_untried(seen: &Observed) -> Option<Cow<'static, str>> {
 /// Holds an operation back while k3s is on trial. Otherwise a new Muster, for example, would be blamed if k3s fails.
 fn k3s_is_on_trial(seen: &Observed) -> Option<Cow<'static, str>> {
     let is_release_on_trial = seen.heal.since.release_on_trial.is_some() && !runs_failed_release(seen);
-    let are_settings_on_trial = seen.heal.restart.settings.trial_started_at.is_some();
+    let are_settings_on_trial = seen.restart.settings.trial_started_at.is_some();
     if is_release_on_trial || are_settings_on_trial {
         return Some("waits until k3s has passed its trial here".into());
     }

@@ -53,7 +53,7 @@ fn a_server_does_not_leave_while_another_one_restarts() {
     let mut checked = leaving(3);
     claim_of(&mut checked, 3).restart.unhealthy = unhealthy(false);
     assert!(stays(&checked).unwrap().contains("waits until node3 is healthy"));
-    heal_of(&mut checked).restart.health.unhealthy = unhealthy(true);
+    checked.restart.health.unhealthy = unhealthy(true);
     assert_eq!(stays(&checked), None, "two broken servers must not hold each other");
     heal_of(&mut down).requests.leave = Some(LeaveRequest::unattended("powered off"));
     assert_eq!(stays(&down), None, "it goes down anyway");

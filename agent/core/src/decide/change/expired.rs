@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use crate::decide::admission::{AdmissionPoint, Hazard, Operation, admit, hazard};
 use crate::decide::facts::UnitSeen;
-use crate::decide::heal::HealSeen;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan};
 use crate::decide::rules::Case;
@@ -18,20 +17,20 @@ const CONFIRM_DELAY: Duration = Duration::from_secs(30);
 const START_TIMEOUT: Duration = Duration::from_secs(1_800);
 const RETRY_DELAY: Duration = Duration::from_secs(3_600);
 
-fn expired_for(heal: &HealSeen) -> Option<Duration> {
-    let secs_left = *heal.restart.certificate_secs_left.yes()?;
+fn expired_for(seen: &Observed) -> Option<Duration> {
+    let secs_left = *seen.restart.certificate_secs_left.yes()?;
     (secs_left <= 0).then(|| Duration::from_secs(secs_left.unsigned_abs()))
 }
 
 /// Whether k3s runs with an expired certificate, and is not Ready.
-pub(in crate::decide) fn is_stuck(seen: &Observed, heal: &HealSeen) -> bool {
-    expired_for(heal).is_some()
+pub(in crate::decide) fn is_stuck(seen: &Observed) -> bool {
+    expired_for(seen).is_some()
         && seen.record.role().is_some_and(|role| seen.runs(role) && !seen.is_ready(role))
 }
 
 pub(in crate::decide) fn renew_certificates(case: &Case<'_>, plan: &mut Plan) {
     let Case { seen, role, .. } = *case;
-    let Some(expiry_age) = expired_for(&seen.heal) else { return };
+    let Some(expiry_age) = expired_for(seen) else { return };
 
     let unit = if case.is_server() { &seen.k3s.server_unit } else { &seen.k3s.agent_unit };
     let delay = if *unit == Known::Yes(UnitSeen::Active) { CONFIRM_DELAY } else { START_TIMEOUT };
@@ -100,8 +99,8 @@ mod tests {
         let heal = heal_of(&mut seen);
         heal.turn = Known::unknown("the Lease", "401");
         heal.nodes = Known::unknown("the Nodes", "401");
-        heal.restart.certificate_secs_left = Known::Yes(-60);
         heal.since.keys_agreed = true;
+        seen.restart.certificate_secs_left = Known::Yes(-60);
         StandIn::of(&mut seen).hazard = Some((Hazard::KeysDiffer, Known::unknown("the Nodes", "401")));
         seen
     }
@@ -116,9 +115,9 @@ mod tests {
             &locked_out(),
             restarts,
             &[
-                ("they are valid", |seen| heal_of(seen).restart.certificate_secs_left = Known::Yes(60)),
+                ("they are valid", |seen| seen.restart.certificate_secs_left = Known::Yes(60)),
                 ("k3s is starting", |seen| seen.k3s.server_unit = Known::Yes(UnitSeen::Starting)),
-                ("a restart has not helped", |seen| heal_of(seen).restart.restarted_at = Some(seen.now)),
+                ("a restart has not helped", |seen| seen.restart.restarted_at = Some(seen.now)),
                 ("it may have a key of its own", |seen| heal_of(seen).since.keys_agreed = false),
             ],
         );

@@ -13,6 +13,7 @@ mod trial;
 pub mod trial_limits;
 pub mod turn_waits;
 
+pub use facts::{ReleaseSeen, RestartSeen};
 pub use restart::{RENEW_BEFORE, is_due, wants_turn};
 pub(super) use restart::{RENEW_NOW, find_turn_hold, operations_of_restart, plan_due_restart};
 pub(super) use rollback::{

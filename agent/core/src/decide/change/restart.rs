@@ -82,8 +82,7 @@ pub fn wants_turn(seen: &Observed) -> bool {
 
 /// etcd's leader restarts after the others, so that the leadership changes only once.
 fn must_restart_last(seen: &Observed) -> bool {
-    seen.heal.restart.is_etcd_leader
-        && seen.live().any(|claim| claim.role == Role::Server && claim.restart.due)
+    seen.restart.is_etcd_leader && seen.live().any(|claim| claim.role == Role::Server && claim.restart.due)
 }
 
 /// Restarts k3s if that is due and allowed, or reports what it waits for.
@@ -235,7 +234,7 @@ const RENEWAL_SPREAD: i64 = 5 * SECONDS_PER_DAY;
 
 /// The closer the expiry, the fewer conditions the restart waits for.
 fn due_for_expiring_certificates(seen: &Observed, role: Role) -> Option<Due<Act>> {
-    let secs_left = *seen.heal.restart.certificate_secs_left.yes()?;
+    let secs_left = *seen.restart.certificate_secs_left.yes()?;
     let spread = if role == Role::Agent { hash_node_id(&seen.node.id) % RENEWAL_SPREAD } else { 0 };
     if secs_left > RENEW_BEFORE - spread {
         return None;
@@ -264,7 +263,7 @@ fn due_for_expiring_certificates(seen: &Observed, role: Role) -> Option<Due<Act>
 }
 
 fn due_for_changed_settings(seen: &Observed, role: Role) -> Option<Due<Act>> {
-    let changed_settings = &seen.heal.restart.changed_settings;
+    let changed_settings = &seen.restart.changed_settings;
     // If the record of the settings that k3s started with is lost, Muster cannot compare, and may assume a change.
     let is_change_assumed = must_assume_settings_changed(seen.view());
     if !is_change_assumed && changed_settings.is_empty() {
@@ -303,7 +302,7 @@ fn find_settings_hold(seen: &Observed, role: Role, is_change_assumed: bool) -> O
     }
 
     // An upgrade waits for the settings, so the operator's order to upgrade also covers this restart.
-    let staged_release = seen.heal.restart.release.staged.as_ref();
+    let staged_release = seen.restart.release.staged.as_ref();
     let upgrade_order = seen.record.wanted_upgrade().filter(|order| Some(&order.release) == staged_release);
     let is_outage_allowed = upgrade_order.is_some_and(|order| order.outage);
     if stops_api && !is_outage_allowed {

@@ -5,7 +5,6 @@
 use super::trial_limits::{has_enough_servers_for_trial, limit_and_cause};
 use super::turn_waits::{RESTART_TIMEOUT, restarted_within};
 use crate::config::revisions::Progress;
-use crate::decide::heal::RestartSeen;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
 use crate::decide::release::{find_own_halted_upgrade, find_upgrade_request};
@@ -16,8 +15,8 @@ use crate::types::{Phase, Rule, Upgrade, Why};
 
 /// Whether k3s runs a new release here, and is not yet ready and healthy with it. The release is not blamed while
 /// most servers are off, because no release could pass then, nor while changed settings are the likelier cause.
-pub(in crate::decide) fn has_unproven_release(seen: &Observed, restart: &RestartSeen) -> bool {
-    let record = &seen.record;
+pub(in crate::decide) fn has_unproven_release(seen: &Observed) -> bool {
+    let Observed { record, restart, .. } = seen;
     let Data::Member { role, .. } = record.data else { return false };
     let running = &restart.release.running;
     let is_new_release = running.is_some() && record.ran.is_some() && *running != record.ran;
@@ -30,14 +29,14 @@ pub(in crate::decide) fn has_unproven_release(seen: &Observed, restart: &Restart
 
 /// Whether the running release has failed its trial here.
 pub(in crate::decide) fn runs_failed_release(seen: &Observed) -> bool {
-    let running = seen.heal.restart.release.running.as_ref();
+    let running = seen.restart.release.running.as_ref();
     find_own_halted_upgrade(&seen.record, &seen.peers).is_some_and(|halted| Some(&halted.release) == running)
 }
 
 /// Whether a release or changed settings are on trial here. If the server then fails to serve, it is rolled back
 /// and keeps its data. Replacing it would only make the next server try the same change.
 pub(in crate::decide) fn is_on_trial(seen: &Observed) -> bool {
-    let restart = &seen.heal.restart;
+    let restart = &seen.restart;
     let revision_progress = seen.condition.revision.claim.as_ref().map(|claim| claim.progress);
     let is_release_on_trial = seen.heal.since.release_on_trial.is_some() && !runs_failed_release(seen);
     is_release_on_trial
@@ -48,14 +47,14 @@ pub(in crate::decide) fn is_on_trial(seen: &Observed) -> bool {
 /// Waits for the trial's time limit, and then records the release as failed in the ledger, which starts the rollback.
 pub(in crate::decide) fn judge_release_trial(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
-    let release = seen.heal.restart.release.running.as_ref()?;
+    let release = seen.restart.release.running.as_ref()?;
     let last_good = seen.record.ran.as_ref()?;
     let trial_started_at = seen.heal.since.release_on_trial?;
     if runs_failed_release(seen) {
         return None;
     }
 
-    let unhealthy = seen.heal.restart.health.unhealthy.as_ref();
+    let unhealthy = seen.restart.health.unhealthy.as_ref();
     let symptom = unhealthy.map_or("k3s is not ready", |unhealthy| &unhealthy.cause);
     let (limit, cause) = limit_and_cause(seen.view(), symptom);
     let limit_secs = limit.as_secs();
@@ -88,7 +87,7 @@ pub(in crate::decide) fn plan_release_rollback(seen: &Observed, role: Role, plan
 
 /// Whether k3s does not work with its release, and another release is installed or staged (downloaded, but not active).
 pub(in crate::decide) fn is_release_rollback_staged(seen: &Observed) -> bool {
-    let release = &seen.heal.restart.release;
+    let release = &seen.restart.release;
     seen.heal.since.release_on_trial.is_some() && (release.is_binary_replaced || release.staged.is_some())
 }
 

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use super::facts::RestartSeen;
 use super::trial_limits::{READY_WITHIN, has_enough_servers_for_trial, limit_and_cause};
 use super::turn_waits::{RESTART_TIMEOUT, find_restart_blocker, restarted_within};
-use crate::decide::heal::RestartSeen;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::decide::release::find_own_halted_upgrade;
@@ -105,7 +105,7 @@ fn can_run_trial(seen: &Observed) -> bool {
 
 /// Reports a trial that has not gone well so far, or that has failed.
 pub(in crate::decide) fn report_settings_trial(case: &Case<'_>) -> Option<RuleResult> {
-    let RestartSeen { settings, health, .. } = &case.seen.heal.restart;
+    let RestartSeen { settings, health, .. } = &case.seen.restart;
     if let Some(cause) = &settings.failure_cause {
         let detail =
             format!("k3s did not work with its changed settings, and has the earlier ones again: {cause}");
@@ -132,7 +132,7 @@ pub(in crate::decide) fn report_settings_trial(case: &Case<'_>) -> Option<RuleRe
 
 /// Whether k3s runs with settings that failed, the earlier ones are in its files again, and it may be restarted.
 pub(in crate::decide) fn is_settings_rollback_staged(seen: &Observed) -> bool {
-    let restart = &seen.heal.restart;
+    let restart = &seen.restart;
     restart.settings.runs_failed_settings
         && !restart.changed_settings.is_empty()
         && find_restart_blocker(seen).is_none()
@@ -157,7 +157,7 @@ pub fn must_assume_settings_changed(seen: View<'_>) -> bool {
 
 /// Gossips this server as unhealthy during the trial, so that the next server waits before it gets the same settings.
 pub(super) fn trial_claim(seen: &Observed) -> Option<Unhealthy> {
-    let started_at = seen.heal.restart.settings.trial_started_at?;
+    let started_at = seen.restart.settings.trial_started_at?;
     // The claim ends by itself, so that a verdict that cannot be saved does not block the other servers forever.
     if seen.age(started_at) >= READY_WITHIN + PROVEN_AFTER {
         return None;
@@ -168,7 +168,7 @@ pub(super) fn trial_claim(seen: &Observed) -> Option<Unhealthy> {
 
 /// Gossips this machine as unhealthy after a rollback, because the next machine would fail in the same way.
 pub(super) fn failure_claim(seen: &Observed) -> Option<Unhealthy> {
-    let cause = seen.heal.restart.settings.failure_cause.as_ref()?;
+    let cause = seen.restart.settings.failure_cause.as_ref()?;
     Some(Unhealthy {
         cause: brief(&format!("it went back to its earlier settings of k3s: {cause}")),
         is_persistent: true,
@@ -272,7 +272,7 @@ mod tests {
     fn the_other_servers_wait_for_the_whole_trial() {
         let mut seen = member();
         assert_eq!(unhealthy_claim(&seen, Role::Server), None);
-        heal_of(&mut seen).restart.settings.trial_started_at = Some(seen.now);
+        seen.restart.settings.trial_started_at = Some(seen.now);
         assert!(unhealthy_claim(&seen, Role::Server).is_some_and(|unhealthy| !unhealthy.is_persistent));
         seen.now += READY_WITHIN + PROVEN_AFTER;
         assert_eq!(unhealthy_claim(&seen, Role::Server), None, "a verdict that cannot be saved holds nobody");
@@ -290,19 +290,19 @@ mod tests {
             decide(seen, &settings(&[])).acts.contains(&Act::Restart { role: Role::Server, next: false })
         };
         let mut seen = member();
-        heal_of(&mut seen).restart.settings = SettingsSeen {
+        seen.restart.settings = SettingsSeen {
             failure_cause: Some("no DNS".into()),
             runs_failed_settings: true,
             ..SettingsSeen::default()
         };
         assert!(!restarts(&seen), "the earlier settings are not written yet");
-        heal_of(&mut seen).restart.changed_settings = vec!["kubelet-arg".into()];
+        seen.restart.changed_settings = vec!["kubelet-arg".into()];
         assert!(restarts(&seen));
         let mut down = seen.clone();
         (down.k3s.api, down.k3s.ready) = (Known::Yes(false), Known::Yes(false));
         assert!(restarts(&down));
 
-        heal_of(&mut seen).restart.settings.runs_failed_settings = false;
+        seen.restart.settings.runs_failed_settings = false;
         assert!(!restarts(&seen), "a later change waits for its turn");
         assert!(decide(&seen, &settings(&[])).why.iter().any(|why| why.rule == Rule::K3sSettingsFailed));
         for role in [Role::Server, Role::Agent] {

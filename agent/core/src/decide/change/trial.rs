@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::helm_jobs::{self, HelmJobs, Releases};
-use crate::decide::heal::{HealSeen, Order};
+use crate::decide::heal::Order;
 use crate::decide::observed::Observed;
 use crate::decide::release::explain_halt_on_agent;
 use crate::feature::PodResult;
@@ -91,8 +91,8 @@ pub struct Trial {
 
 impl Trial {
     /// Begins a trial if k3s was started again or is not ready.
-    pub fn observe(&mut self, seen: &Observed, heal: &HealSeen, kubelet_release: Option<&str>) {
-        let running_release = heal.restart.release.running.as_deref();
+    pub fn observe(&mut self, seen: &Observed, kubelet_release: Option<&str>) {
+        let running_release = seen.restart.release.running.as_deref();
         let last_good_release = seen.record.ran.as_deref();
         let is_new_release =
             running_release.is_some() && last_good_release.is_some() && running_release != last_good_release;
@@ -106,7 +106,7 @@ impl Trial {
         let is_first_observation = !self.has_observed;
         let start = K3sStart {
             release: running_release.map(str::to_owned),
-            restarted_by_muster_at: heal.restart.restarted_at,
+            restarted_by_muster_at: seen.restart.restarted_at,
         };
         self.track_start(seen.now, start, is_ready && !is_node_stale);
         self.has_observed = true;
@@ -116,8 +116,8 @@ impl Trial {
 
         // The restart empties `changed_settings`, so a change is remembered until its trial has passed.
         let is_change_unproven = was_changed && !self.passed;
-        self.is_changed = is_new_release || !heal.restart.changed_settings.is_empty() || is_change_unproven;
-        let is_planned_start = is_new_release || heal.own.order == Some(Order::Reboot);
+        self.is_changed = is_new_release || !seen.restart.changed_settings.is_empty() || is_change_unproven;
+        let is_planned_start = is_new_release || seen.heal.own.order == Some(Order::Reboot);
         if is_planned_start && !self.passed {
             self.in_turn = true;
         }
@@ -301,7 +301,7 @@ impl Trial {
 /// The fault that this machine gossips, which makes other machines wait. A failure of changed k3s settings is always
 /// gossiped. A ready server also gossips its trial, but an agent does so only in its turn.
 pub fn unhealthy_claim(seen: &Observed, role: Role) -> Option<Unhealthy> {
-    let health = &seen.heal.restart.health;
+    let health = &seen.restart.health;
     let shows_health = if role == Role::Server { seen.is_ready(role) } else { health.is_trial_after_turn };
     let settings_failure = super::settings::failure_claim(seen);
     if !shows_health {
@@ -320,7 +320,7 @@ pub fn agents_wait_claim(seen: &Observed) -> Option<AgentsWait> {
     }
     let certificate = seen.record.certificate.as_ref()?;
     let latest_request = seen.record.wanted_upgrade_number();
-    let running_release = seen.heal.restart.release.running.as_ref();
+    let running_release = seen.restart.release.running.as_ref();
     let has_halted = |claim: &Claim| {
         let halted = claim.restart.halted.as_ref();
         halted
@@ -346,7 +346,7 @@ pub fn agents_wait_claim(seen: &Observed) -> Option<AgentsWait> {
 
 /// The unhealthy machines by name, this one first.
 pub(in crate::decide) fn list_unhealthy(seen: &Observed) -> impl Iterator<Item = (&str, &Unhealthy)> {
-    let health = &seen.heal.restart.health;
+    let health = &seen.restart.health;
     let own = health.find_obstacle().map(|unhealthy| (&*seen.node.name, unhealthy));
     let others = seen.live_members();
     own.into_iter().chain(others.filter_map(|claim| Some((&*claim.name, claim.restart.unhealthy.as_ref()?))))
@@ -364,7 +364,7 @@ pub(super) fn report_lasting_faults(seen: &Observed) -> Vec<Why> {
     }
     if let Some(agent) = agents_wait_claim(seen)
         && agent.halted
-        && let Some(release) = &seen.heal.restart.release.running
+        && let Some(release) = &seen.restart.release.running
     {
         let no_cause = "";
         reports.push(explain_halt_on_agent(&agent.name, release, no_cause));
@@ -505,13 +505,13 @@ mod tests {
     #[test]
     fn a_start_with_changed_files_has_the_whole_trial() {
         let (mut seen, _) = crate::decide::heal::tests::healer(&crate::decide::tests::settings(&[]));
-        let (mut machine, mut heal) = (Machine::started(&[]), HealSeen::default());
+        let mut machine = Machine::started(&[]);
         machine.passes(&[]);
-        heal.restart.changed_settings = vec!["10-kubelet.yaml".into()];
+        seen.restart.changed_settings = vec!["10-kubelet.yaml".into()];
         seen.now = Instant::from_secs(100);
-        machine.0.observe(&seen, &heal, None);
-        (heal.restart.changed_settings, heal.restart.restarted_at) = (Vec::new(), Some(seen.now));
-        machine.0.observe(&seen, &heal, None);
+        machine.0.observe(&seen, None);
+        (seen.restart.changed_settings, seen.restart.restarted_at) = (Vec::new(), Some(seen.now));
+        machine.0.observe(&seen, None);
         assert_eq!([100, 114, 115].map(|second| machine.is_healthy(second, &[])), [false, false, true]);
     }
 
@@ -523,7 +523,7 @@ mod tests {
             seen.now = Instant::ZERO;
             for is_ready in [was_ready, true] {
                 seen.k3s.ready = Known::Yes(is_ready);
-                machine.0.observe(&seen, &HealSeen::default(), None);
+                machine.0.observe(&seen, None);
             }
 
             machine.is_healthy(1, &[(DNS, true)]);

@@ -12,7 +12,7 @@ use crate::types::{Datastore, NodeId, Upgrade};
 
 /// Why k3s would not start again with the current files.
 pub(in crate::decide) fn find_restart_blocker(seen: &Observed) -> Option<Cow<'static, str>> {
-    let restart = &seen.heal.restart;
+    let restart = &seen.restart;
     if let Some(file) = &restart.settings.unreadable {
         return Some(format!("waits until {} can be read", file.what).into());
     }
@@ -24,7 +24,7 @@ pub(in crate::decide) fn find_restart_blocker(seen: &Observed) -> Option<Cow<'st
 
 /// Blocks the restart if the staged (downloaded) release has failed on another server, which gossips it as `halted`.
 fn find_failure_elsewhere(seen: &Observed) -> Option<Cow<'static, str>> {
-    let staged = seen.heal.restart.release.staged.as_ref()?;
+    let staged = seen.restart.release.staged.as_ref()?;
     // A failure counts only if it happened under the operator's latest request for an upgrade.
     let latest_request = seen.record.wanted_upgrade_number();
     let is_this_upgrade = |halted: &Upgrade| halted.release == *staged && halted.number >= latest_request;
@@ -66,7 +66,7 @@ const PROMOTION_TIMEOUT: Duration = Duration::from_secs(600);
 pub(super) fn wait_for_third_server(seen: &Observed) -> Option<Cow<'static, str>> {
     let members = seen.own_members();
     let lacks_third_server =
-        members.len() < 3 && seen.heal.restart.wanted_servers > 2 && seen.datastore() == Datastore::Etcd;
+        members.len() < 3 && seen.restart.wanted_servers > 2 && seen.datastore() == Datastore::Etcd;
     let lacking_since = seen.heal.since.wrong_server_count;
     if !lacks_third_server || seen.age(lacking_since) >= PROMOTION_TIMEOUT {
         return None;

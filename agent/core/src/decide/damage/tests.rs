@@ -52,7 +52,7 @@ fn files_are_replaced_unless_a_person_or_the_limit_forbids_it() {
     let plan = decide(&seen, &ours);
     assert!(rule(&plan) == "files-damaged" && repairs(&plan) && !moves_data(&plan), "{plan:?}");
     let (mut paused, mut spent, mut stopped) = (seen.clone(), seen.clone(), seen.clone());
-    heal_of(&mut paused).pause = pause();
+    paused.pause = pause();
     spent.k3s.damage.recent_repairs = MAX_REPAIRS_PER_HOUR;
     for plan in [decide(&without_healing(&seen), &ours), decide(&paused, &ours), decide(&spent, &ours)] {
         assert!(!repairs(&plan) && plan.why.iter().any(|why| why.rule == Rule::FilesDamaged), "{plan:?}");
@@ -128,8 +128,8 @@ fn etcds_data_stays_in_a_pause_in_a_trial_without_healing_and_without_a_list_of_
     let seen = with_damage(unhealthy(3, &ours).0, true);
     assert!(moves_data(&decide(&seen, &ours)) && !moves_data(&decide(&without_healing(&seen), &ours)));
     let changes: [fn(&mut Observed); 5] = [
-        |seen| heal_of(seen).pause = pause(),
-        |seen| heal_of(seen).restart.settings.trial_started_at = Some(seen.now),
+        |seen| seen.pause = pause(),
+        |seen| seen.restart.settings.trial_started_at = Some(seen.now),
         |seen| heal_of(seen).since.release_on_trial = Some(seen.now),
         |seen| seen.members = Known::default(),
         |seen| seen.k3s.voter = Known::Yes(true),
@@ -157,7 +157,7 @@ fn the_only_server_names_its_newest_backup_and_keeps_its_other_files() {
     let newest = "20261219T210000Z-1a2b3c";
     let own = BackupClaim { newest: newest.to_owned(), ..BackupClaim::default() };
     seen.condition.backups = Some(own);
-    heal_of(&mut seen).now_unix = made_at(newest).unwrap() + 600;
+    seen.now_unix = made_at(newest).unwrap() + 600;
     let plan = decide(&seen, &ours);
     let advice = &plan.why[0].next;
     assert!([newest, "10 min", "recover --from latest"].iter().all(|part| advice.contains(part)), "{advice}");

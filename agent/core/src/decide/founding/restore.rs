@@ -197,7 +197,7 @@ pub(super) fn find_backup_to_restore(seen: &Observed, settings: &Settings) -> Op
 pub(super) fn change_backup(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let Data::Provisional { ballot, restores: Some(current_backup) } = &seen.record.data else { return None };
     // `reset` is the state of `k3s --cluster-reset`, which performs the restore.
-    let may_switch = matches!(seen.heal.restore.reset, ResetSeen::NotRun | ResetSeen::Failed(..));
+    let may_switch = matches!(seen.restore.reset, ResetSeen::NotRun | ResetSeen::Failed(..));
     let wanted = find_backup_to_restore(seen, settings)?;
     if !may_switch || wanted == *current_backup {
         return None;
@@ -246,7 +246,7 @@ fn describe_restore(seen: &Observed, backup: &str) -> Why {
 /// The reason to show while a backup is being restored.
 pub(super) fn progress(seen: &Observed, settings: &Settings) -> Option<Why> {
     let Data::Provisional { restores: Some(backup), .. } = &seen.record.data else { return None };
-    if let Some(other) = &seen.heal.restore.restorer {
+    if let Some(other) = &seen.restore.restorer {
         let detail = format!("{other} restores this cluster from its backup, or has done so");
         let next = format!(
             "fix the network between this machine and {other}: it then joins. Only if {other} is destroyed: \
@@ -254,7 +254,7 @@ pub(super) fn progress(seen: &Observed, settings: &Settings) -> Option<Why> {
         );
         return Some(Why::new(Rule::RestoredElsewhere, detail, next));
     }
-    if !seen.heal.restore.sealed && awaits_marker_folder(seen, backup) {
+    if !seen.restore.sealed && awaits_marker_folder(seen, backup) {
         let cause = match &seen.permission.store {
             Known::Unknown(unread) => &*unread.cause,
             Known::Yes(_) | Known::Absent => "this machine finds no backup there",
@@ -262,7 +262,7 @@ pub(super) fn progress(seen: &Observed, settings: &Settings) -> Option<Why> {
         let detail = format!("a restore needs the bucket: {cause}");
         return Some(Why::new(Rule::RestoreFailed, detail, "asked again every 20 seconds"));
     }
-    if !seen.heal.restore.sealed
+    if !seen.restore.sealed
         && let Some(doubt) = find_doubt(seen, settings)
     {
         let detail = format!("the cluster that this machine was about to restore may still run: {doubt}");
@@ -270,7 +270,7 @@ pub(super) fn progress(seen: &Observed, settings: &Settings) -> Option<Why> {
             "start its servers, or fix the network. Only if they are destroyed: muster recover --from latest";
         return Some(Why::new(Rule::ClusterInStore, detail, next));
     }
-    match &seen.heal.restore.reset {
+    match &seen.restore.reset {
         ResetSeen::Succeeded => None,
         ResetSeen::Failed(cause, _) | ResetSeen::Unknown(cause) => Some(explain_failure(seen, backup, cause)),
         ResetSeen::NotRun | ResetSeen::Running => Some(describe_restore(seen, backup)),
@@ -279,7 +279,7 @@ pub(super) fn progress(seen: &Observed, settings: &Settings) -> Option<Why> {
 
 fn explain_failure(seen: &Observed, backup: &str, cause: &str) -> Why {
     let mut detail = format!("backup {backup} could not be restored here: {cause}");
-    if seen.heal.restore.damaged_backups.contains(backup)
+    if seen.restore.damaged_backups.contains(backup)
         && let Some((_, other)) = loss::find_newest_backup(seen)
     {
         detail.push_str(&format!("; the newest other backup is {other}"));
@@ -296,7 +296,7 @@ fn explain_failure(seen: &Observed, backup: &str, cause: &str) -> Why {
 /// restore runs or must wait. `None` if there is nothing left to restore, so that k3s may start.
 pub(super) fn steps(seen: &Observed, settings: &Settings) -> Option<Vec<Act>> {
     let Data::Provisional { ballot, restores: Some(backup) } = &seen.record.data else { return None };
-    let is_due = match &seen.heal.restore.reset {
+    let is_due = match &seen.restore.reset {
         ResetSeen::Succeeded => return None,
         ResetSeen::NotRun => true,
         ResetSeen::Failed(_, age) => age.is_none_or(|age| age >= RETRY_AFTER),
@@ -313,25 +313,25 @@ pub(super) fn steps(seen: &Observed, settings: &Settings) -> Option<Vec<Act>> {
 /// machine stops k3s until it has the highest ballot (attempt number) again.
 pub(super) fn is_superseded(seen: &Observed) -> bool {
     let record = &seen.record;
-    if !record.has_unproposed_restore() || seen.heal.restore.sealed {
+    if !record.has_unproposed_restore() || seen.restore.sealed {
         return false;
     }
 
     if record.restores_alone() {
-        return alone::find_other_restorer(seen).is_some() || seen.heal.restore.restorer.is_some();
+        return alone::find_other_restorer(seen).is_some() || seen.restore.restorer.is_some();
     }
 
     let rivals = seen.live().filter(|claim| claim.era == record.era);
     let mut rival_proposals = rivals.filter_map(|claim| claim.proposal.as_ref());
     let has_highest_ballot =
         record.proposal.as_ref().is_some_and(|own| rival_proposals.all(|rival| own.ballot > rival.ballot));
-    !has_highest_ballot || seen.heal.restore.restorer.is_some()
+    !has_highest_ballot || seen.restore.restorer.is_some()
 }
 
 /// The step after which no other machine can restore the cluster.
 pub(super) fn seal(seen: &Observed, settings: &Settings) -> Option<Act> {
     let Data::Provisional { restores: Some(backup), .. } = &seen.record.data else { return None };
-    let is_due = !seen.heal.restore.sealed && find_doubt(seen, settings).is_none();
+    let is_due = !seen.restore.sealed && find_doubt(seen, settings).is_none();
     if !is_due || awaits_marker_folder(seen, backup) {
         return None;
     }

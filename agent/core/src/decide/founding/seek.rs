@@ -263,7 +263,7 @@ fn describe_own_node(seen: &Observed, settings: &Settings) -> LocalNode {
     let provisional = match (&record.data, durable_ca(seen)) {
         // Peers vote for a cluster once its CA is published. So publish a restored cluster's CA only when this
         // machine's lock in the store is final ("sealed"), and no other machine can restore the backup.
-        (Data::Provisional { restores, .. }, Some(ca)) if restores.is_none() || seen.heal.restore.sealed => {
+        (Data::Provisional { restores, .. }, Some(ca)) if restores.is_none() || seen.restore.sealed => {
             Known::Yes(ca.clone())
         }
         (Data::Provisional { .. }, _) => {

@@ -121,7 +121,7 @@ fn a_silent_metadata_service_delays_only_a_newcomer_and_not_for_long() {
 fn a_ready_machine_has_not_arrived_before_it_has_run_a_pod() {
     let ours = settings(&[]);
     let mut seen = serving_agent(&ours);
-    heal_of(&mut seen).restart.health.pods = PodResult::Pending;
+    seen.restart.health.pods = PodResult::Pending;
 
     assert_eq!(ask(&seen, &ours), Answers { needs_time: true, ..Answers::default() });
 }

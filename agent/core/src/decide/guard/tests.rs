@@ -356,7 +356,7 @@ fn a_backup_is_brought_back_only_for_the_founding_that_names_it() {
 fn k3s_is_not_restarted_into_a_file_that_cannot_be_read() {
     let mut seen = alone(&settings(&[]));
     let fault = Unread { what: "60-pods.yaml".into(), cause: "line 4".into() };
-    crate::decide::tests::heal_of(&mut seen).restart.settings.unreadable = Some(fault);
+    seen.restart.settings.unreadable = Some(fault);
     for (role, act) in [
         (Role::Agent, Act::Restart { role: Role::Agent, next: false }),
         (Role::Agent, StandIn::act(None, Guard::MayGoDown(Role::Agent))),

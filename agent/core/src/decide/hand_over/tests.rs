@@ -132,7 +132,7 @@ fn resign() -> Remedy {
 #[test]
 fn a_pause_holds_no_successor_of_a_server_that_ends() {
     let plan_in_pause = |mut cluster: Cluster| {
-        heal_of(&mut cluster.seen).pause = pause();
+        cluster.seen.pause = pause();
         cluster.plan_after(20)
     };
     let promote = Remedy::Promote { name: "node4".into(), machine: id(4) };

@@ -50,10 +50,7 @@ pub use proof::GoneProof;
 pub use quorum::VACANCY_DELAY;
 pub(super) use quorum_lost::{quorum_lost, report_lost_servers};
 pub use remedy::{Advice, Loss, Remedy};
-pub use seen::{
-    HealSeen, LeaseHolder, LeaveRequest, NodeSeen, Order, OwnSeen, Reach, ReleaseSeen, Requests, RestartSeen,
-    RestoreSeen, VolumeState,
-};
+pub use seen::{HealSeen, LeaseHolder, LeaveRequest, NodeSeen, Order, OwnSeen, Reach, Requests, VolumeState};
 pub(super) use shape::is_spare_needed;
 pub(super) use split::split;
 pub use verdict::{

@@ -46,7 +46,7 @@ pub(in crate::decide) fn restart_if_node_deleted(
     } else {
         NODELESS_OUTAGE_DELAY
     };
-    let has_restarted_recently = seen.heal.restart.restarted_at.is_some_and(|at| seen.age(at) < RETRY_DELAY);
+    let has_restarted_recently = seen.restart.restarted_at.is_some_and(|at| seen.age(at) < RETRY_DELAY);
     let next = if has_restarted_recently {
         "k3s was restarted for it; tried again after ten minutes"
     } else if missing_for < restart_delay {

@@ -7,16 +7,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::decide::adoption::AdoptionSeen;
-use crate::decide::pause::PauseSeen;
-use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
+use crate::decide::recover::{FoldRequest, RecoverRequest};
 use crate::decide::since::Since;
 use crate::gossip::{Ask, Claim, Role};
 use crate::k3s::lease::{AUTHORITY_PERIOD, DURATION};
 use crate::types::receipt::{OrderId, OrderKind};
 use crate::types::{Instance, InstancesSeen, Instant, KeyState, Known, NodeId, NodeReady, Pause, Why};
-
-pub use crate::decide::change::facts::{ReleaseSeen, RestartSeen};
 
 pub use crate::decide::heal::evidence::Reach;
 
@@ -213,14 +209,8 @@ pub struct HealSeen {
     pub since: Since,
     /// The verdict on each server; none while the members or the Nodes cannot be read.
     pub server_verdicts: Option<Vec<super::JudgedServer>>,
-    pub pause: Option<PauseSeen>,
-    /// The wall clock, in seconds since 1970. It is used for example to end a pause, and to display ages.
-    pub now_unix: i64,
     pub own: OwnSeen,
-    pub restart: RestartSeen,
     pub requests: Requests,
-    pub restore: RestoreSeen,
-    pub adoption: AdoptionSeen,
 }
 
 /// This machine's Node and its etcd data.
@@ -262,18 +252,6 @@ pub struct Requests {
     /// A request to recover or fold that cannot be read, and is not carried out.
     pub unreadable_request: Option<Why>,
     pub unreadable_leave_request: Option<Why>,
-}
-
-/// The progress of a recovery or a restore on this machine.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RestoreSeen {
-    pub reset: ResetSeen,
-    /// Another machine that has the right to restore this cluster.
-    pub restorer: Option<String>,
-    /// Whether this machine's lock in the store is final, so that no other machine can restore the cluster.
-    pub sealed: bool,
-    /// The backups of which this machine has found no intact copy.
-    pub damaged_backups: BTreeSet<String>,
 }
 
 impl HealSeen {

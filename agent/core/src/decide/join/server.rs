@@ -76,7 +76,7 @@ pub(in crate::decide) fn stop_agent_with_old_password(case: &Case<'_>) -> Option
     let Case { seen, role, .. } = *case;
     let is_refused =
         case.is_k3s_running() && !seen.is_ready(role) && seen.k3s.has_fault(Rule::K3sPasswordRefused);
-    if role != Role::Agent || !is_refused || !seen.heal.restart.is_password_untried {
+    if role != Role::Agent || !is_refused || !seen.restart.is_password_untried {
         return None;
     }
     let detail = "the server has refused k3s's password, which may have changed since k3s started";

@@ -29,7 +29,7 @@ fn list_backups(seen: &Observed) -> impl Iterator<Item = (Rank<'_>, DataVersion)
 
 /// The backup that was made last, except those that this machine has found damaged.
 pub(in crate::decide) fn find_newest_backup(seen: &Observed) -> Option<(DataVersion, &str)> {
-    let intact = list_backups(seen).filter(|(rank, _)| !seen.heal.restore.damaged_backups.contains(rank.id));
+    let intact = list_backups(seen).filter(|(rank, _)| !seen.restore.damaged_backups.contains(rank.id));
     intact.max().map(|(rank, version)| (version, rank.id))
 }
 
@@ -46,6 +46,6 @@ pub(in crate::decide) fn find_newer_backup(seen: &Observed) -> Option<&str> {
 /// The damaged backups that are passed over when the backup `restored` is used. A later backup has a higher ID.
 pub(in crate::decide) fn list_damaged<'a>(seen: &'a Observed, restored: &str) -> Vec<&'a str> {
     let unreadable = store(seen).into_iter().flat_map(|store| &store.unreadable);
-    let damaged = unreadable.filter(|id| id.as_str() > restored).chain(&seen.heal.restore.damaged_backups);
+    let damaged = unreadable.filter(|id| id.as_str() > restored).chain(&seen.restore.damaged_backups);
     damaged.map(String::as_str).filter(|id| *id != restored).collect()
 }

@@ -180,7 +180,7 @@ fn a_survivor_recovers_by_itself_unless_it_is_paused() {
     let mut seen = survivor();
     assert_eq!(rule(&decide(&seen, &restoring())), "recovering");
 
-    heal_of(&mut seen).pause = crate::decide::tests::pause();
+    seen.pause = crate::decide::tests::pause();
     assert_eq!(rule(&decide(&seen, &restoring())), "quorum-lost");
 }
 
@@ -292,8 +292,8 @@ fn a_nominee_changes_to_a_newer_copy_and_passes_over_damaged_backups() {
     hears(&mut seen, Claim { era: 2, backup: Some(held), ..claim(3, &ours) }, &ours);
     changes_to(&mut seen, "b6");
 
-    heal_of(&mut seen).restore.reset = ResetSeen::Failed("it is damaged".into(), None);
-    heal_of(&mut seen).restore.damaged_backups = ["b5".to_owned(), "b6".to_owned()].into();
+    seen.restore.reset = ResetSeen::Failed("it is damaged".into(), None);
+    seen.restore.damaged_backups = ["b5".to_owned(), "b6".to_owned()].into();
     assert!(changes_to(&mut seen, "b4").ends_with("damaged ones: b5, b6"));
 }
 
@@ -520,7 +520,7 @@ fn no_empty_cluster_replaces_a_line_whose_backups_are_all_damaged() {
     let mut ours = settings(&[]);
     ours.backups.store = Some(restoring_store());
     let damage_all = |seen: &mut Observed| {
-        heal_of(seen).restore.damaged_backups = ["b4".to_owned(), "b5".to_owned()].into();
+        seen.restore.damaged_backups = ["b4".to_owned(), "b5".to_owned()].into();
     };
 
     let mut newcomer = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
@@ -531,7 +531,7 @@ fn no_empty_cluster_replaces_a_line_whose_backups_are_all_damaged() {
     let mut nominee = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
     nominate(&mut nominee);
     damage_all(&mut nominee);
-    heal_of(&mut nominee).restore.reset = ResetSeen::Failed("it is damaged".into(), None);
+    nominee.restore.reset = ResetSeen::Failed("it is damaged".into(), None);
 
     let plan = decide(&nominee, &restoring());
     assert!(plan.why.iter().any(|why| why.rule == "restore-failed"), "{plan:?}");
@@ -541,7 +541,7 @@ fn no_empty_cluster_replaces_a_line_whose_backups_are_all_damaged() {
 #[test]
 fn a_survivor_that_may_not_recover_by_itself_names_the_command() {
     let (mut paused, mut unread) = (survivor(), survivor());
-    heal_of(&mut paused).pause = crate::decide::tests::pause();
+    paused.pause = crate::decide::tests::pause();
     heal_of(&mut unread).own.revision = None;
 
     for seen in [paused, unread] {

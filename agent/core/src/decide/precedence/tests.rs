@@ -265,8 +265,8 @@ impl Server {
             let (now, seen) = (self.seen.now, &mut self.seen);
             let prevails = !is_outranked(&seen.record, &seen.peers);
             let yields = yields_after_restore(&seen.record);
+            seen.now_unix = now_unix;
             let heal = heal_of(seen);
-            heal.now_unix = now_unix;
             track_since(&mut heal.since.prevailing, now, prevails);
             track_since(&mut heal.since.yielding, now, yields);
             settle(seen);

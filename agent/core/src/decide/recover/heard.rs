@@ -218,7 +218,7 @@ fn find_stage(seen: &Observed, certificate: &Certificate, recovery: &Recovery) -
 /// Whether this survivor has decided, and changed nothing yet.
 fn is_before_etcd_reset(seen: &Observed) -> bool {
     let Data::Recovering { step, .. } = seen.record.data else { return false };
-    let not_run = || seen.heal.restore.reset == ResetSeen::NotRun;
+    let not_run = || seen.restore.reset == ResetSeen::NotRun;
     step == RecoveryStep::Fencing || (step == RecoveryStep::Resetting && not_run())
 }
 

@@ -41,6 +41,18 @@ pub struct FoldRequest {
     pub asked_unix: i64,
 }
 
+/// The progress of a recovery or a restore on this machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RestoreSeen {
+    pub reset: ResetSeen,
+    /// Another machine that has the right to restore this cluster.
+    pub restorer: Option<String>,
+    /// Whether this machine's lock in the store is final, so that no other machine can restore the cluster.
+    pub sealed: bool,
+    /// The backups of which this machine has found no intact copy.
+    pub damaged_backups: BTreeSet<String>,
+}
+
 /// The state of k3s's `--cluster-reset`, read from its unit and its files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum ResetSeen {

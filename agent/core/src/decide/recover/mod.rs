@@ -25,7 +25,7 @@ use super::parked;
 use super::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, commits, waits};
 use super::rules::RuleResult;
 use super::view::{has_begun_joining, has_data_in_use};
-pub use lost::{FoldRequest, RecoverRequest, RecoveryPreview, ResetSeen};
+pub use lost::{FoldRequest, RecoverRequest, RecoveryPreview, ResetSeen, RestoreSeen};
 use lost::{Lost, NotLost, Witness, check_quorum_lost, find_newest_voter, find_readdressed_voters};
 
 use crate::config::Settings;

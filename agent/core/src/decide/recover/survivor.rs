@@ -72,7 +72,7 @@ impl Survivor<'_> {
     fn find_reason_to_wait(&self) -> Option<Why> {
         let Self { seen, certificate, step, .. } = *self;
         // A reset that has begun waits for no one. A server that appears only now learns of the recovery by gossip.
-        if step == RecoveryStep::Resetting && seen.heal.restore.reset != ResetSeen::NotRun {
+        if step == RecoveryStep::Resetting && seen.restore.reset != ResetSeen::NotRun {
             return None;
         }
         if let Some(other) = find_unfenced_server(seen, certificate) {
@@ -103,7 +103,7 @@ impl Survivor<'_> {
 
     fn plan_reset(&self, why_resetting: Why) -> Plan {
         let reset = Act::ResetEtcd { number: self.number, attempt: self.attempt };
-        match &self.seen.heal.restore.reset {
+        match &self.seen.restore.reset {
             ResetSeen::NotRun => acts(Phase::Degraded, why_resetting, [reset], FAST_TICK),
             ResetSeen::Running => waits(Phase::Degraded, why_resetting, FAST_TICK),
             ResetSeen::Succeeded => {

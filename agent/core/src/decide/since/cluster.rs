@@ -54,8 +54,8 @@ impl Since {
         // `nodeless` times how long this machine has had no Node, or only one that has lost the server label.
         let lacks_own_node = heal.own.node.is_absent() || has_lost_server_label(seen, heal);
         track_since(&mut self.nodeless, now, lacks_own_node);
-        track_since(&mut self.release_on_trial, now, has_unproven_release(seen, &heal.restart));
-        track_since(&mut self.certificate_expired, now, expired::is_stuck(seen, heal));
+        track_since(&mut self.release_on_trial, now, has_unproven_release(seen));
+        track_since(&mut self.certificate_expired, now, expired::is_stuck(seen));
 
         let (record, peers) = (&*seen.record, &*seen.peers);
         track_since(&mut self.prevailing, now, seen.serves() && !precedence::is_outranked(record, peers));

@@ -47,7 +47,7 @@ pub fn happens_unless(seen: &Observed, is_it: impl Fn(&Act) -> bool, obstacles: 
     }
 }
 
-pub const PAUSED: Obstacle = ("the cluster is paused", |seen| heal_of(seen).pause = pause());
+pub const PAUSED: Obstacle = ("the cluster is paused", |seen| seen.pause = pause());
 
 pub const SILENT: Obstacle =
     ("a server is silent", |seen| view(seen).peers.get_mut(&id(3)).unwrap().live = false);

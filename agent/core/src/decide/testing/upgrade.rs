@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use super::scenes::{decide, heal_of, healer, hears, server, view};
 use crate::config::Settings;
-use crate::decide::heal::{LeaseHolder, ReleaseSeen};
+use crate::decide::change::ReleaseSeen;
+use crate::decide::heal::LeaseHolder;
 use crate::decide::{Act, Observed};
 use crate::founding::testing::id;
 use crate::gossip::{Claim, Role, Unhealthy};
@@ -32,7 +33,7 @@ pub fn all_ready(ours: &Settings) -> Observed {
     }
     let until = Some(seen.now + Duration::from_secs(5));
     heal_of(&mut seen).turn = Known::Yes(LeaseHolder { id: id(1).as_str().into(), until });
-    heal_of(&mut seen).restart.release = release(OLD, Some(NEW));
+    seen.restart.release = release(OLD, Some(NEW));
     seen
 }
 

@@ -574,7 +574,7 @@ fn of_two_decisions_of_one_number_one_gives_way_until_both_serve() {
             record(&mut seen).recovery = Some(recovery(2, ME));
             record(&mut seen).data = data.clone();
             seen.k3s.server_unit = Known::Yes(UnitSeen::Inactive);
-            heal_of(&mut seen).restore.reset = if begun { ResetSeen::Running } else { ResetSeen::NotRun };
+            seen.restore.reset = if begun { ResetSeen::Running } else { ResetSeen::NotRun };
             let other = Claim { role, ..server(n, &certificate(1), &ours) };
             let serves = (role == Role::Server).then_some(true);
             let other = Claim { recovery: Some(recovery(2, n)), voter: serves, api: serves, ..other };
@@ -982,7 +982,7 @@ impl World {
             Data::Recovering { attempt, .. } => attempt,
             _ => 0,
         };
-        heal_of(&mut seen).restore.reset = match (self.resets, self.log) {
+        seen.restore.reset = match (self.resets, self.log) {
             (Some(_), _) => ResetSeen::Running,
             // Every attempt has a log of its own.
             (None, _) if self.done < attempt as usize && self.log.is_none() => ResetSeen::NotRun,
@@ -1197,7 +1197,7 @@ fn a_reset_says_whether_it_failed_goes_on_or_is_over() {
         let mut seen = stranded(&ours);
         record(&mut seen).recovery = Some(recovery(1, 1));
         record(&mut seen).data = recovering(1, 1, step);
-        heal_of(&mut seen).restore.reset = reset.clone();
+        seen.restore.reset = reset.clone();
         let running = if step == RecoveryStep::Starting { UnitSeen::Active } else { UnitSeen::Inactive };
         seen.k3s.server_unit = Known::Yes(running);
         let me = MemberSeen {

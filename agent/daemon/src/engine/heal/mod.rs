@@ -63,18 +63,13 @@ impl RealWorld {
             tombstone: facts.map_or_else(Known::default, |facts| facts.disk.tombstone.clone()),
             unproven_addresses: unproven_addresses.collect(),
             requests,
-            now_unix: muster_sys::edge::clock::wall_seconds(),
             drains: self.survey.read_drains(now),
             survey: self.survey.read(now),
             instances: self.instances.read(now),
             vanished: self.pollers.get(now),
-            restart: self.read_restarts(now, record),
-            trial: Some(self.read_trial()),
             log_end: etcd.log_end,
             status_in_log: etcd.status,
             revision: etcd.revision,
-            restore: self.read_restore(record).await,
-            adoption: Default::default(),
         }
     }
 
@@ -139,7 +134,7 @@ mod tests {
             let found =
                 real.read_healing(seen.now, &seen.record, &seen.peers, &seen.k3s, Requests::default()).await;
             assert_eq!(found.node.yes().unwrap().order, Some(Order::Server));
-            assert!(found.tombstone.is_absent() && found.trial.is_some());
+            assert!(found.tombstone.is_absent());
             assert_eq!(found.wal, Known::Yes(()));
             assert_eq!(Vec::from_iter(found.unproven_addresses), [address(2), address(3)]);
         });

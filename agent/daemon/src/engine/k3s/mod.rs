@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use muster_core::config::{K3sSettings, Settings};
 use muster_core::decide::change::RENEW_BEFORE;
-use muster_core::decide::heal::ReleaseSeen;
+use muster_core::decide::change::ReleaseSeen;
 use muster_core::decide::release::{OwnRelease, choose, find_own_halted_upgrade, find_upgrade_request};
 use muster_core::decide::suppliers::Suppliers;
 use muster_core::gossip::PeerView;

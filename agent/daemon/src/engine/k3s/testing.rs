@@ -35,7 +35,7 @@ impl K3s {
         let ready = readings.k3s.ready == Known::Yes(true);
         self.facts = Some((readings.now, facts));
         self.file_check_scope = Some((readings.now, Scope { is_ready: ready, ..Scope::default() }));
-        self.running = readings.heal.restart.release.clone();
+        self.running = readings.restart.release.clone();
         self.on_disk.0 = Started::from_current_files(&self.paths);
     }
 }

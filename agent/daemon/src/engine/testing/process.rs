@@ -7,8 +7,9 @@ use muster_config::{Env, Flags, Loaded};
 use muster_core::config::Settings;
 use muster_core::control_loop::{OwnFacts, World};
 use muster_core::decide::admission::Admitted;
+use muster_core::decide::change::RestartSeen;
 use muster_core::decide::guard::{GuardFacts, Question, Quorum};
-use muster_core::decide::heal::{LeaseHolder, RestartSeen};
+use muster_core::decide::heal::LeaseHolder;
 use muster_core::decide::{
     Act, HealReadings, Memory, Observed, Outcome, OwnNode, Readings, Report, Retries, SurveyReading, Waits,
 };
@@ -155,11 +156,11 @@ impl<S: Story> Process<S> {
         let heal = HealReadings {
             survey,
             node: Known::Yes(OwnNode { identity: Some(id(1).to_string()), instance: None, order: None }),
-            restart: RestartSeen { restarted_at: self.restarted, ..RestartSeen::default() },
             ..HealReadings::default()
         };
         Readings {
             now: scene.now,
+            now_unix: 0,
             fresh_cluster_id: scene.fresh_cluster_id,
             node: scene.node,
             record: scene.record,
@@ -178,6 +179,10 @@ impl<S: Story> Process<S> {
             random_bits: 0,
             features: Features::default(),
             heal,
+            restart: RestartSeen { restarted_at: self.restarted, ..RestartSeen::default() },
+            trial: None,
+            restore: Default::default(),
+            adoption: Default::default(),
         }
     }
 }
@@ -237,7 +242,7 @@ impl<S: Story> World for Process<S> {
         });
         self.view = watch::channel(Arc::clone(&readings.peers)).1;
         self.k3s.assume(&readings, Known::of_result("its Node", own_node)).await;
-        self.host.assume_prepared(readings.heal.restart.release.staged.as_deref());
+        self.host.assume_prepared(readings.restart.release.staged.as_deref());
 
         let tick =
             Tick { now: readings.now, record: &readings.record, peers: &readings.peers, k3s: &readings.k3s };

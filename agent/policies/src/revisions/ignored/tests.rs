@@ -1,10 +1,10 @@
 use super::*;
-use crate::testing::{heal_of, healer, settings, view};
+use crate::testing::{healer, settings, view};
 
 /// The advice of a server, if it and so many others have this claim.
 fn advise(claim: &RevisionClaim, others: usize) -> Option<String> {
     let (mut seen, _) = healer(&settings(&[]));
-    heal_of(&mut seen).restart.release.running = Some("v1.36.3+k3s1".to_owned());
+    seen.restart.release.running = Some("v1.36.3+k3s1".to_owned());
     seen.condition.revision.claim = Some(claim.clone());
     for (place, peer) in view(&mut seen).peers.values_mut().enumerate() {
         let its = if place < others { claim.clone() } else { RevisionClaim::default() };

@@ -130,7 +130,7 @@ fn only_a_server_that_stays_sick_restarts_without_a_turn_and_voters_go_in_order(
             .peers
             .values_mut()
             .for_each(|peer| peer.claim_mut().restart.unhealthy = unhealthy.clone());
-        heal_of(&mut seen).restart.health.unhealthy = unhealthy;
+        seen.restart.health.unhealthy = unhealthy;
 
         let mut urgent_restart = UrgentRestart::default();
         urgent_restart.observe(seen.view());
@@ -176,7 +176,7 @@ fn a_change_begins_only_with_admission_and_without_an_objection_but_an_undo_alwa
 
     let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
     let order = Pause::after(0, 0, cluster, "node2", "", 60);
-    heal_of(&mut seen).pause = Some(PauseSeen { order, left: Duration::from_secs(60), kept_by: Vec::new() });
+    seen.pause = Some(PauseSeen { order, left: Duration::from_secs(60), kept_by: Vec::new() });
     assert_eq!(begin(&seen, &change), None);
     assert_eq!(begin(&seen, &Revisions { overrides_pause: true, ..change.clone() }), Some(3));
     assert!(begin(&seen, &Revisions { is_undo: true, ..change.clone() }).is_some());
@@ -198,7 +198,7 @@ fn a_change_is_done_when_all_have_applied_it_and_goes_back_when_one_fails() {
 fn a_machine_fails_only_if_it_worked_before_and_runs_the_new_settings() {
     let after = |seconds, worked, changed: &[&str]| {
         let (mut seen, mut trial) = (member(Default::default()), RevisionTrial::default());
-        let restart = &mut heal_of(&mut seen).restart;
+        let restart = &mut seen.restart;
         restart.health.unhealthy = Some(Unhealthy { cause: "no DNS".into(), is_persistent: true });
         restart.changed_settings = changed.iter().map(ToString::to_string).collect();
         trial.observe(seen.view(), worked);
@@ -214,7 +214,7 @@ fn a_machine_fails_only_if_it_worked_before_and_runs_the_new_settings() {
 fn a_k3s_whose_settings_are_unknown_has_not_applied_a_change() {
     let after_a_minute = |unrecorded| {
         let (mut seen, mut trial) = (member(Default::default()), RevisionTrial::default());
-        heal_of(&mut seen).restart.settings.is_start_record_lost = unrecorded;
+        seen.restart.settings.is_start_record_lost = unrecorded;
         seen.condition.revision.is_restart_ordered = true;
         trial.observe(seen.view(), true);
         seen.now += Duration::from_secs(60);
@@ -232,9 +232,9 @@ fn the_next_server_waits_until_one_that_has_restarted_has_been_well_for_a_minute
     assert!(!waits(Progress::Waiting, Role::Server) && waits(Progress::Waiting, Role::Agent));
 
     let (mut seen, mut trial) = (member(Default::default()), RevisionTrial::default());
-    heal_of(&mut seen).restart.changed_settings = vec!["10-flags.yaml".into()];
+    seen.restart.changed_settings = vec!["10-flags.yaml".into()];
     trial.observe(seen.view(), true);
-    heal_of(&mut seen).restart.changed_settings.clear();
+    seen.restart.changed_settings.clear();
     let progress = [0, 59, 1].map(|seconds| {
         seen.now += Duration::from_secs(seconds);
         trial.observe(seen.view(), true).0
@@ -246,11 +246,11 @@ fn the_next_server_waits_until_one_that_has_restarted_has_been_well_for_a_minute
 fn new_names_in_the_certificate_need_the_health_checks_but_not_the_minute() {
     let progress_after_restart = |changed: &[&str], unhealthy: Option<Unhealthy>| {
         let (mut seen, mut trial) = (member(Default::default()), RevisionTrial::default());
-        heal_of(&mut seen).restart.changed_settings = changed.iter().map(ToString::to_string).collect();
+        seen.restart.changed_settings = changed.iter().map(ToString::to_string).collect();
         assert_eq!(trial.observe(seen.view(), true).0, Progress::Waiting);
 
-        heal_of(&mut seen).restart.changed_settings.clear();
-        heal_of(&mut seen).restart.health.unhealthy = unhealthy;
+        seen.restart.changed_settings.clear();
+        seen.restart.health.unhealthy = unhealthy;
         trial.observe(seen.view(), true);
         seen.now += Duration::from_secs(15);
         trial.observe(seen.view(), true).0
@@ -267,11 +267,11 @@ fn a_change_that_restarts_k3s_is_done_only_after_a_minute_even_if_the_others_hav
     let mut seen = member([at(Progress::Applied), at(Progress::Applied)]);
     let mut disk = Some(checked_by(&[]));
     let mut keeper = RevisionKeeper::new(disk.clone(), Applied::default(), false);
-    heal_of(&mut seen).restart.changed_settings = vec!["10-flags.yaml".into()];
+    seen.restart.changed_settings = vec!["10-flags.yaml".into()];
     keeper.advance(seen.view(), &mut disk).unwrap();
 
     let mut keeper = RevisionKeeper::new(disk.clone(), keeper.applied.clone(), false);
-    heal_of(&mut seen).restart.changed_settings.clear();
+    seen.restart.changed_settings.clear();
     let stages = [0, 59, 1].map(|seconds| {
         seen.now += Duration::from_secs(seconds);
         keeper.advance(seen.view(), &mut disk).unwrap();

@@ -43,26 +43,25 @@ fn prepare(operation: Operation) -> Observed {
     let mut seen = one_of(5);
     seen.now += SPLIT_DELAY;
     let until = Some(seen.now + Duration::from_secs(5));
-    let heal = heal_of(&mut seen);
-    heal.turn = Known::Yes(LeaseHolder { id: id(1).as_str().into(), until });
+    heal_of(&mut seen).turn = Known::Yes(LeaseHolder { id: id(1).as_str().into(), until });
 
     match operation {
-        Operation::Restart => heal.restart.changed_settings = vec!["tls-san".to_owned()],
-        Operation::RenewSoon => heal.restart.certificate_secs_left = Known::Yes(3 * DAY),
-        Operation::RenewNow => heal.restart.certificate_secs_left = Known::Yes(DAY),
+        Operation::Restart => seen.restart.changed_settings = vec!["tls-san".to_owned()],
+        Operation::RenewSoon => seen.restart.certificate_secs_left = Known::Yes(3 * DAY),
+        Operation::RenewNow => seen.restart.certificate_secs_left = Known::Yes(DAY),
         Operation::UpgradeK3s | Operation::LoadKey => StandIn::of(&mut seen).due = Some(operation),
-        Operation::Leave => heal.requests.leave = Some(LeaveRequest::new("workshop")),
+        Operation::Leave => heal_of(&mut seen).requests.leave = Some(LeaveRequest::new("workshop")),
         Operation::LeaveUnattended | Operation::HandOver => {
-            heal.requests.notice = Some("spot".to_owned());
-            heal.requests.leave = Some(LeaveRequest::unattended("spot"));
+            heal_of(&mut seen).requests.notice = Some("spot".to_owned());
+            heal_of(&mut seen).requests.leave = Some(LeaveRequest::unattended("spot"));
         }
         Operation::LeaveAtOnce => {
-            heal.requests.leave = Some(LeaveRequest::new("workshop"));
-            heal.restart.health.unhealthy = Some(Unhealthy { cause: "no DNS".into(), is_persistent: true });
+            heal_of(&mut seen).requests.leave = Some(LeaveRequest::new("workshop"));
+            seen.restart.health.unhealthy = Some(Unhealthy { cause: "no DNS".into(), is_persistent: true });
         }
         Operation::Recover => {
-            heal.own.tombstone = Known::Absent;
-            heal.requests.recover = Some(RecoverRequest {
+            heal_of(&mut seen).own.tombstone = Known::Absent;
+            heal_of(&mut seen).requests.recover = Some(RecoverRequest {
                 after: 0,
                 survivor: "node1".to_owned(),
                 reason: "a mistake".to_owned(),
@@ -73,7 +72,7 @@ fn prepare(operation: Operation) -> Observed {
             });
         }
         Operation::TakeOver => {
-            heal.adoption.obstacle = Known::Absent;
+            seen.adoption.obstacle = Known::Absent;
             record(&mut seen).adoption = watching();
         }
         Operation::Rejoin => {
@@ -118,9 +117,9 @@ fn add_hazard(seen: &mut Observed, operation: Operation, hazard: Hazard) {
                 &ours,
             );
         }
-        Hazard::Paused => heal_of(seen).pause = pause(),
+        Hazard::Paused => seen.pause = pause(),
         Hazard::WouldNotStart => {
-            heal_of(seen).restart.settings.unreadable = Some(Unread::new("a file", "I/O error"));
+            seen.restart.settings.unreadable = Some(Unread::new("a file", "I/O error"));
         }
         Hazard::ServerLeaving => {
             heal_of(seen).nodes =
@@ -130,9 +129,7 @@ fn add_hazard(seen: &mut Observed, operation: Operation, hazard: Hazard) {
             seen.k3s.members = Known::Yes(vec![etcd_voter(1)]);
             seen.members = seen.k3s.members.clone();
         }
-        Hazard::SettingsUntried | Hazard::K3sOnTrial => {
-            heal_of(seen).restart.settings.trial_started_at = Some(now)
-        }
+        Hazard::SettingsUntried | Hazard::K3sOnTrial => seen.restart.settings.trial_started_at = Some(now),
         Hazard::Unhealthy => {
             claim_of(seen, 5).restart.unhealthy =
                 Some(Unhealthy { cause: "no DNS".into(), is_persistent: false })

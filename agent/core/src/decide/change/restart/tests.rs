@@ -14,26 +14,26 @@ use crate::types::Known;
 fn a_pause_holds_restarts_until_certificates_are_about_to_expire() {
     let restarts = |act: &Act| matches!(act, Act::Restart { .. });
     let (mut changed, mut expiring) = (in_its_turn(), in_its_turn());
-    heal_of(&mut changed).restart.changed_settings = vec!["tls-san".to_owned()];
-    heal_of(&mut expiring).restart.certificate_secs_left = Known::Yes(3 * 86_400);
+    changed.restart.changed_settings = vec!["tls-san".to_owned()];
+    expiring.restart.certificate_secs_left = Known::Yes(3 * 86_400);
     for seen in [&mut changed, &mut expiring] {
         happens_unless(seen, restarts, &[PAUSED]);
-        heal_of(seen).pause = pause();
+        seen.pause = pause();
         assert!(!super::wants_turn(seen));
     }
-    heal_of(&mut expiring).restart.certificate_secs_left = Known::Yes(86_400);
+    expiring.restart.certificate_secs_left = Known::Yes(86_400);
     assert!(acts(&expiring).iter().any(restarts));
 }
 
 #[test]
 fn a_harmful_drop_in_is_neither_applied_nor_advised() {
     let mut seen = in_its_turn();
-    heal_of(&mut seen).restart.changed_settings = vec!["10.yaml".into()];
+    seen.restart.changed_settings = vec!["10.yaml".into()];
     let now = seen.now;
-    heal_of(&mut seen).restart.files_changed_at = Some(now);
+    seen.restart.files_changed_at = Some(now);
     let hazard =
         crate::k3s::StartHazard::FileContradicts { path: "10.yaml".into(), key: "cluster-cidr".into() };
-    heal_of(&mut seen).restart.hazards.push(hazard);
+    seen.restart.hazards.push(hazard);
     let plan = decide(&seen, &settings(&[]));
     let why = plan.why.iter().find(|why| why.rule == "k3s-settings-changed").unwrap();
     assert!(why.next.starts_with("waits until k3s-file-contradicts is settled"), "{why:?}");
@@ -45,7 +45,7 @@ fn a_take_over_that_waits_for_a_lost_server_names_the_way_out() {
     let mut seen = in_its_turn();
     let step = crate::types::AdoptionStep::Watching;
     record(&mut seen).adoption = Some(crate::types::Adoption { step, sqlite: false, order: 1, failed: None });
-    heal_of(&mut seen).adoption.obstacle = Known::Absent;
+    seen.adoption.obstacle = Known::Absent;
     let advises = |seen: &Observed| {
         decide(seen, &settings(&[])).why.iter().any(|why| why.next.ends_with("kubectl delete node node3"))
     };
@@ -138,7 +138,7 @@ fn the_survivor_of_a_recovery_keeps_its_ledger() {
 #[test]
 fn no_restart_rests_on_the_claim_of_a_server_that_only_answers() {
     let mut seen = in_its_turn();
-    heal_of(&mut seen).restart.changed_settings = vec!["tls-san".to_owned()];
+    seen.restart.changed_settings = vec!["tls-san".to_owned()];
     let restarts = |seen: &Observed| acts(seen).iter().any(|act| matches!(act, Act::Restart { .. }));
     assert!(restarts(&seen));
 

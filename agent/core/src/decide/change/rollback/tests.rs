@@ -12,14 +12,14 @@ fn a_server_that_does_not_get_ready_gives_the_release_up() {
     let ours = settings(&[]);
     let mut seen = all_ready(&ours);
     record(&mut seen).ran = Some(OLD.into());
-    heal_of(&mut seen).restart.release = release(NEW, None);
+    seen.restart.release = release(NEW, None);
     let ran = decide(&seen, &ours).commit.and_then(|record| record.ran);
     assert_eq!(ran.as_deref(), Some(NEW), "ready: it is the one to go back to from now on");
-    assert!(!has_unproven_release(&seen, &seen.heal.restart));
+    assert!(!has_unproven_release(&seen));
     for fact in [&mut seen.k3s.voter, &mut seen.k3s.api, &mut seen.k3s.ready] {
         *fact = Known::Yes(false);
     }
-    assert!(has_unproven_release(&seen, &seen.heal.restart));
+    assert!(has_unproven_release(&seen));
     let failed = |seen: &Observed| {
         let record = decide(seen, &ours).commit;
         record.and_then(|record| record.halted).map(|halted| halted.release)
@@ -41,10 +41,10 @@ fn a_server_that_does_not_get_ready_gives_the_release_up() {
     assert_eq!(rule(&decide(&seen, &ours)), "k3s-upgrade-halted");
     let mut alone = seen.clone();
     view(&mut alone).peers.clear();
-    assert!(!has_unproven_release(&alone, &alone.heal.restart), "without the others no release gets ready");
+    assert!(!has_unproven_release(&alone), "without the others no release gets ready");
     record(&mut seen).halted = Some(wanted(&seen, 0, false));
     assert!(!restarts(&seen, &ours), "the old binary is not in place yet");
-    heal_of(&mut seen).restart.release.is_binary_replaced = true;
+    seen.restart.release.is_binary_replaced = true;
     assert!(restarts(&seen, &ours));
 }
 
@@ -53,9 +53,9 @@ fn a_server_that_is_ready_and_not_well_goes_back_without_a_turn() {
     let ours = settings(&[]);
     let mut seen = all_ready(&ours);
     record(&mut seen).ran = Some(OLD.into());
-    heal_of(&mut seen).restart.release = release(NEW, None);
-    heal_of(&mut seen).restart.health.unhealthy = Some(no_dns());
-    assert!(has_unproven_release(&seen, &seen.heal.restart));
+    seen.restart.release = release(NEW, None);
+    seen.restart.health.unhealthy = Some(no_dns());
+    assert!(has_unproven_release(&seen));
     assert!(decide(&seen, &ours).commit.is_none_or(|record| record.ran.as_deref() == Some(OLD)));
 
     heal_of(&mut seen).since.release_on_trial = Some(seen.now);
@@ -63,7 +63,7 @@ fn a_server_that_is_ready_and_not_well_goes_back_without_a_turn() {
     let plan = decide(&seen, &ours);
     assert!(plan.why[0].detail.contains("coredns"), "{:?}", plan.why);
     *record(&mut seen) = *plan.commit.unwrap();
-    heal_of(&mut seen).restart.release = release(NEW, Some(OLD));
+    seen.restart.release = release(NEW, Some(OLD));
     assert!(restarts(&seen, &ours));
 }
 
@@ -82,13 +82,13 @@ fn a_server_that_is_not_well_is_reported_on_the_others() {
 fn a_release_is_not_blamed_while_changed_settings_may_be_the_cause() {
     let mut seen = all_ready(&settings(&[]));
     (record(&mut seen).served, record(&mut seen).ran) = (true, Some(OLD.into()));
-    let mut restart = RestartSeen { release: release(NEW, None), ..RestartSeen::default() };
-    restart.health.unhealthy = Some(no_dns());
-    assert!(has_unproven_release(&seen, &restart));
-    restart.settings.trial_started_at = Some(seen.now);
-    assert!(!has_unproven_release(&seen, &restart));
-    (restart.settings.trial_started_at, restart.settings.runs_failed_settings) = (None, true);
-    assert!(!has_unproven_release(&seen, &restart));
+    seen.restart.release = release(NEW, None);
+    seen.restart.health.unhealthy = Some(no_dns());
+    assert!(has_unproven_release(&seen));
+    seen.restart.settings.trial_started_at = Some(seen.now);
+    assert!(!has_unproven_release(&seen));
+    (seen.restart.settings.trial_started_at, seen.restart.settings.runs_failed_settings) = (None, true);
+    assert!(!has_unproven_release(&seen));
 }
 
 #[test]

@@ -2,7 +2,7 @@ use super::*;
 use crate::backup::{BackupInfo, DataVersion, Heartbeat, StoreContents};
 use crate::decide::decide;
 use crate::decide::recover::ResetSeen;
-use crate::decide::tests::{alone, claim, heal_of, hears, record, rule, settings};
+use crate::decide::tests::{alone, claim, hears, record, rule, settings};
 use crate::founding::OpenRequest;
 use crate::founding::testing::{ballot, certificate};
 use crate::identity::birth::parse_day;
@@ -195,8 +195,7 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
     );
     // k3s starts after its reset has succeeded. The cluster is published once no other machine can restore
     // it.
-    let heal = crate::decide::tests::heal_of(&mut seen);
-    heal.restore.reset = ResetSeen::Succeeded;
+    seen.restore.reset = ResetSeen::Succeeded;
     assert!(matches!(keep_provisional(&seen, &ours)[0], Act::Configure { .. }));
     let ca = certificate(1).ca_hash.clone();
     (seen.k3s.disk_ca, seen.k3s.served_ca) = (Known::Yes(ca.clone()), Known::Yes(ca.clone()));
@@ -210,7 +209,7 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
         matches!(keep_provisional(&seen, &ours).last(), Some(Act::Seal { backup, .. }) if backup == "one")
     );
     assert!(own_of(&seen).is_unknown());
-    crate::decide::tests::heal_of(&mut seen).restore.sealed = true;
+    seen.restore.sealed = true;
     assert_eq!(own_of(&seen), Known::Yes(ca));
 }
 
@@ -220,7 +219,7 @@ fn a_restored_copy_rests_while_another_machine_has_the_turn_unless_it_may_have_v
     let mut restorer = alone(&ours);
     record(&mut restorer).proposal = Some(Proposal { ballot: ballot(1, 1), certificate: None });
     record(&mut restorer).data = Data::Provisional { ballot: ballot(1, 1), restores: Some("one".to_owned()) };
-    crate::decide::tests::heal_of(&mut restorer).restore.reset = ResetSeen::Succeeded;
+    restorer.restore.reset = ResetSeen::Succeeded;
     restorer.k3s.server_unit = Known::Yes(crate::decide::UnitSeen::Active);
     let is_stopped = |seen: &Observed| keep_provisional(seen, &ours) == [Act::Stop { role: Role::Server }];
     assert!(!is_stopped(&restorer));
@@ -231,7 +230,7 @@ fn a_restored_copy_rests_while_another_machine_has_the_turn_unless_it_may_have_v
     assert!(is_stopped(&restorer));
 
     let mut sealed = restorer.clone();
-    crate::decide::tests::heal_of(&mut sealed).restore.sealed = true;
+    sealed.restore.sealed = true;
     assert!(!is_stopped(&sealed));
 
     record(&mut restorer).restored = Some(certificate(1));
@@ -293,8 +292,7 @@ fn a_cluster_that_comes_back_from_its_backup_says_how_far_it_is() {
         (ResetSeen::Succeeded, None, None),
         (failed(), Some("node2"), Some("restored-elsewhere")),
     ] {
-        let heal = heal_of(&mut seen);
-        (heal.restore.reset, heal.restore.restorer) = (reset.clone(), restorer.map(str::to_owned));
+        (seen.restore.reset, seen.restore.restorer) = (reset.clone(), restorer.map(str::to_owned));
         let said = restore::progress(&seen, &ours).map(|why| why.rule.to_string());
         assert_eq!(said.as_deref(), wanted, "{reset:?} {restorer:?}");
     }

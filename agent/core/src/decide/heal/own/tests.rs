@@ -40,11 +40,11 @@ fn certificates_are_renewed_one_server_at_a_time() {
             until: Some(seen.now + std::time::Duration::from_secs(5)),
         })
     };
-    heal_of(&mut seen).restart.certificate_secs_left = Known::Yes(20 * day);
+    seen.restart.certificate_secs_left = Known::Yes(20 * day);
     assert!(!restarts(&seen), "it is not its turn");
     // A server whose restart did not help reports that, and does not keep the turn from the others.
     let mut vain = seen.clone();
-    heal_of(&mut vain).restart.restarted_at = Some(vain.now - std::time::Duration::from_secs(1));
+    vain.restart.restarted_at = Some(vain.now - std::time::Duration::from_secs(1));
     let reason = decide(&vain, &ours).why.into_iter().find(|why| why.rule == "certificate-renewal").unwrap();
     assert!(reason.next.contains("less than a day ago"), "{reason:?}");
     assert!(!change::wants_turn(&vain) && change::wants_turn(&seen));
@@ -54,17 +54,14 @@ fn certificates_are_renewed_one_server_at_a_time() {
     for (what, change) in [
         (
             "time enough",
-            (|seen| heal_of(seen).restart.certificate_secs_left = Known::Yes(40 * 86_400))
-                as fn(&mut Observed),
+            (|seen| seen.restart.certificate_secs_left = Known::Yes(40 * 86_400)) as fn(&mut Observed),
         ),
-        ("not known", |seen| {
-            heal_of(seen).restart.certificate_secs_left = Known::unknown("certificates", "unread")
-        }),
+        ("not known", |seen| seen.restart.certificate_secs_left = Known::unknown("certificates", "unread")),
         ("another server does not vote", |seen| {
             view(seen).peers.get_mut(&id(3)).unwrap().claim_mut().voter = Some(false);
         }),
         ("another server is dead", |seen| view(seen).peers.get_mut(&id(3)).unwrap().live = false),
-        ("it was just restarted", |seen| heal_of(seen).restart.restarted_at = Some(seen.now)),
+        ("it was just restarted", |seen| seen.restart.restarted_at = Some(seen.now)),
     ] {
         let mut other = seen.clone();
         change(&mut other);
@@ -77,13 +74,13 @@ fn certificates_are_renewed_one_server_at_a_time() {
     let fourth = server(4, &born, &ours);
     hears(&mut late, fourth, &ours);
     view(&mut late).peers.get_mut(&id(4)).unwrap().live = false;
-    heal_of(&mut late).restart.certificate_secs_left = Known::Yes(7 * day);
+    late.restart.certificate_secs_left = Known::Yes(7 * day);
     assert!(!restarts(&late), "two of four are no majority");
     late.k3s.members = Known::Yes((1..=3).map(|n| listed(n, n)).collect());
     let mut dead = late.clone();
     view(&mut dead).peers.get_mut(&id(3)).unwrap().live = false;
     assert!(!restarts(&dead), "one of three is no majority");
-    heal_of(&mut dead).restart.certificate_secs_left = Known::Yes(2 * day);
+    dead.restart.certificate_secs_left = Known::Yes(2 * day);
     assert!(restarts(&dead));
     heal_of(&mut dead).turn = Known::Absent;
     assert!(!restarts(&dead), "it is not its turn");
@@ -233,7 +230,7 @@ fn a_machine_whose_node_was_deleted_restarts_k3s_which_registers_it_again() {
     heal_of(&mut alone).since.nodeless = ago(&alone, 300);
     assert!(restarts(&alone), "an outage of seconds is less than a server without a Node");
     let mut vain = seen.clone();
-    heal_of(&mut vain).restart.restarted_at = ago(&vain, 500);
+    vain.restart.restarted_at = ago(&vain, 500);
     assert!(!restarts(&vain));
     seen.k3s.voter = Known::Yes(false);
     assert!(!restarts(&seen), "it may have been removed");
@@ -706,7 +703,7 @@ fn two_clusters_under_one_certificate_freeze_both_sides() {
     let (seen, born) = healer(&ours);
     let freezes = |plan: &Plan| plan.phase == Phase::Degraded && plan.acts.is_empty();
     let mut one = seen.clone();
-    heal_of(&mut one).restart.certificate_secs_left = Known::Yes(86_400);
+    one.restart.certificate_secs_left = Known::Yes(86_400);
     let at = one.now - std::time::Duration::from_secs(29);
     heal_of(&mut one).since.unlisted_voters.insert("node3".into(), at);
     let plan = decide(&one, &ours);
