@@ -1,6 +1,7 @@
 //! Tests loading from files, environment and flags under a root: the settings, or the error lines.
 
 use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 
 use muster_core::config::Seed;
 use muster_sys::edge::fs;
