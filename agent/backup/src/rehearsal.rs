@@ -1,4 +1,4 @@
-//! Describes a rehearsal: a test of new flags or a new k3s release in the sandbox of `drill.rs`. Arguments that need
+//! Describes a rehearsal: a test of new flags or a new k3s release in the sandbox. Arguments that need
 //! the machine's files or addresses are called "local". They cannot work there, so only their names are checked.
 
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use muster_core::config::k3s_flags::plain_key;
 use muster_core::config::revisions::Revision;
 use serde_json::Value;
 
-use super::sandbox_flags::PROVIDER;
+use super::sandbox::flags::PROVIDER;
 use muster_k3s::config::config_file::read_mapping;
 
 const API_SERVER: &str = "kube-apiserver-arg";

@@ -15,7 +15,7 @@ use anyhow::{Context, anyhow, bail};
 use muster_backup::drill::DrillResult;
 use muster_backup::store::Store;
 use muster_backup::verify::verify_database;
-use muster_backup::{BackupDir, BackupHeader, BackupMaker, Finder, Manifest, Reason, drill};
+use muster_backup::{BackupDir, BackupHeader, BackupMaker, Finder, Manifest, Reason, drill, sandbox};
 use muster_client::cli::context::Invocation;
 use muster_client::cli::{DONE, FAILED, print_json, read_ledger_in, runtime};
 use muster_core::backup::StoreContents;
@@ -119,7 +119,7 @@ struct BackupRow<'a> {
 pub(super) fn backup(ctx: &Invocation, command: BackupCommand) -> anyhow::Result<u8> {
     // `Count` runs in the drill's sandbox, which has no settings to load.
     if let BackupCommand::Count { room } = &command {
-        runtime()?.block_on(drill::count(room))?;
+        runtime()?.block_on(sandbox::count::count(room))?;
         return Ok(DONE);
     }
     let settings = ctx.settings_here()?;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use muster_backup::drill;
 use muster_backup::rehearsal::Rehearsal;
+use muster_backup::rehearse;
 use muster_config::sources::revision;
 use muster_core::config::Settings;
 use muster_core::config::revisions::Revisions;
@@ -144,7 +144,7 @@ impl SettingsCheck {
         }
 
         self.rehearsal_attempts += 1;
-        let result = drill::rehearse_flags(&self.settings, self.init.as_ref(), &self.rehearsal).await;
+        let result = rehearse::rehearse_flags(&self.settings, self.init.as_ref(), &self.rehearsal).await;
         match result {
             Ok(None) => tracing::info!("the rehearsal of this machine's flags has passed"),
             Ok(Some(rejection)) => {

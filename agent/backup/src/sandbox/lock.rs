@@ -10,7 +10,7 @@ use muster_sys::edge::fs::{self, FsError};
 const WAIT_SECONDS: u32 = 300;
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum SandboxLockError {
+pub(crate) enum SandboxLockError {
     #[error("another test still uses the sandbox after {WAIT_SECONDS} s")]
     Busy,
     #[error(transparent)]
@@ -18,7 +18,7 @@ pub(super) enum SandboxLockError {
 }
 
 /// Waits until the sandbox of this service is free. It stays locked until the lock is dropped.
-pub(super) async fn lock_sandbox(state_dir: &Path, service: &str) -> Result<fs::FileLock, SandboxLockError> {
+pub(crate) async fn lock_sandbox(state_dir: &Path, service: &str) -> Result<fs::FileLock, SandboxLockError> {
     fs::create_directory(state_dir, 0o700)?;
     let path = state_dir.join(format!("{service}.lock"));
 

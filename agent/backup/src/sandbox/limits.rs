@@ -6,7 +6,7 @@ use std::path::Path;
 use muster_sys::edge::fs;
 use muster_sys::edge::systemd::UnitState;
 
-use super::snapshot;
+use crate::snapshot;
 
 const QUOTA: &str = "quota-backend-bytes=";
 /// etcd's default quota. The sandbox has this much room in addition to the snapshot.

@@ -16,8 +16,8 @@ use muster_core::types::Secret;
 use muster_sys::edge::fs;
 use serde_json::{Value, json};
 
-use super::pack::Manifest;
-use super::snapshot::Encryption;
+use crate::pack::Manifest;
+use crate::snapshot::Encryption;
 use muster_k3s::Paths;
 use muster_k3s::config::config_file::musters_keys;
 use muster_k3s::config::render::WantedFile;
@@ -25,7 +25,7 @@ use muster_k3s::config::{held, own};
 use muster_k3s::secrets::{encryption, key_file};
 
 const API_ARG: &str = "kube-apiserver-arg";
-pub(super) const PROVIDER: &str = "encryption-provider-config";
+pub(crate) const PROVIDER: &str = "encryption-provider-config";
 /// This flag matters because the API server checks the stored Services against the range when it starts.
 const NODE_PORTS: &str = "service-node-port-range";
 
