@@ -22,7 +22,7 @@ const NO_BACKUP: Option<Backup<'static>> = None;
 ///
 /// # Errors
 /// Why the rehearsal has no result.
-pub async fn rehearse(
+pub async fn on_backup(
     settings: &Settings,
     finder: &Finder,
     id: &str,
@@ -60,7 +60,7 @@ pub async fn rehearse(
 ///
 /// # Errors
 /// Why the rehearsal has no result.
-pub async fn rehearse_flags(
+pub async fn without_data(
     settings: &Settings,
     init: &dyn Init,
     flags: &Rehearsal,

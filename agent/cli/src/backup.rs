@@ -119,7 +119,7 @@ struct BackupRow<'a> {
 pub(super) fn backup(ctx: &Invocation, command: BackupCommand) -> anyhow::Result<u8> {
     // `Count` runs in the drill's sandbox, which has no settings to load.
     if let BackupCommand::Count { room } = &command {
-        runtime()?.block_on(sandbox::count::count(room))?;
+        runtime()?.block_on(sandbox::count::write_count(room))?;
         return Ok(DONE);
     }
     let settings = ctx.settings_here()?;

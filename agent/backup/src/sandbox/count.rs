@@ -41,7 +41,7 @@ pub(super) enum Counted {
 }
 
 /// Runs inside the sandbox, as `muster backup count`: counts the API's objects, and writes `counted.json`.
-pub async fn count(sandbox: &Path) -> anyhow::Result<()> {
+pub async fn write_count(sandbox: &Path) -> anyhow::Result<()> {
     let result =
         count_objects(sandbox).await.map_or_else(|cause| Counted::Err(format!("{cause:#}")), Counted::Ok);
     Ok(fs::write_json(&sandbox.join("counted.json"), &result)?)

@@ -15,7 +15,7 @@ use super::limits;
 use super::unit::service;
 use crate::rehearsal::Rehearsal;
 
-/// Starts the sandbox, and waits until `count`, which the unit runs next to k3s, has written its result.
+/// Starts the sandbox, and waits until `muster backup count`, which the unit runs next to k3s, has written its result.
 pub(super) async fn start_and_count(
     init: &dyn Init,
     sandbox: &Path,

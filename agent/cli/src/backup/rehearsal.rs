@@ -1,8 +1,8 @@
 //! A rehearsal tries a change of the settings or of k3s's release in a sandbox, on a restored copy of the cluster.
 
 use anyhow::{Context, anyhow, bail};
+use muster_backup::BackupDir;
 use muster_backup::rehearsal::Rehearsal;
-use muster_backup::{BackupDir, rehearse};
 use muster_client::cli::context::Invocation;
 use muster_client::cli::runtime;
 use muster_core::config::{K3sSettings, Settings};
@@ -60,7 +60,13 @@ pub(crate) fn rehearse(
         println!("Muster rehearses it in a sandbox, on backup {id}.");
         // The present settings are the baseline: a failure that they share is not the fault of the change.
         let baseline = ctx.load().map(|loaded| Rehearsal::of(&loaded.settings, &loaded.revision))?;
-        runtime()?.block_on(rehearse::rehearse(settings, &finder, &id, init.as_ref(), [rehearsal, &baseline]))
+        runtime()?.block_on(muster_backup::rehearse::on_backup(
+            settings,
+            &finder,
+            &id,
+            init.as_ref(),
+            [rehearsal, &baseline],
+        ))
     };
     // `Ok(Some)` holds a failure that the change has caused. `Err` means that the rehearsal could not run.
     match try_rehearsal() {

@@ -144,7 +144,7 @@ impl SettingsCheck {
         }
 
         self.rehearsal_attempts += 1;
-        let result = rehearse::rehearse_flags(&self.settings, self.init.as_ref(), &self.rehearsal).await;
+        let result = rehearse::without_data(&self.settings, self.init.as_ref(), &self.rehearsal).await;
         match result {
             Ok(None) => tracing::info!("the rehearsal of this machine's flags has passed"),
             Ok(Some(rejection)) => {
