@@ -51,8 +51,13 @@ struct DnsAnswer {
 #[async_trait]
 impl Source for Dns {
     fn kind(&self) -> SourceKind {
-        // A timeout of 8 s. Pauses grow from 0.5 s to 10 s while peers are missing, and are 300 s otherwise.
-        SourceKind { name: "dns", origin: Origin::Maintained, pace: Pace::of(8_000, 500, 10, 300) }
+        let pace = Pace {
+            timeout: Duration::from_secs(8),
+            first_pause: Duration::from_millis(500),
+            longest_pause: Duration::from_secs(10),
+            settled_pause: Duration::from_secs(300),
+        };
+        SourceKind { name: "dns", origin: Origin::Maintained, pace }
     }
 
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {

@@ -19,10 +19,13 @@ pub(super) struct Exec {
 #[async_trait]
 impl Source for Exec {
     fn kind(&self) -> SourceKind {
-        // The lookup outlasts the program's own timeout, which replaces the 0 below. Pauses grow from 1 s to 30 s
-        // while peers are missing, and are 600 s otherwise.
-        let timeout = self.timeout + Duration::from_secs(1);
-        let pace = Pace { timeout, ..Pace::of(0, 1_000, 30, 600) };
+        let pace = Pace {
+            // The lookup outlasts the program's own timeout.
+            timeout: self.timeout + Duration::from_secs(1),
+            first_pause: Duration::from_secs(1),
+            longest_pause: Duration::from_secs(30),
+            settled_pause: Duration::from_secs(600),
+        };
         SourceKind { name: "exec", origin: Origin::Maintained, pace }
     }
 

@@ -1,6 +1,7 @@
 //! Finds peers in a file of addresses, which is read again every few seconds.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use muster_core::discovery::pace::Pace;
@@ -17,8 +18,13 @@ pub(super) struct File {
 #[async_trait]
 impl Source for File {
     fn kind(&self) -> SourceKind {
-        // A timeout of 2 s. Pauses grow from 0.5 s to 2 s while peers are missing, and are 10 s otherwise.
-        SourceKind { name: "file", origin: Origin::Maintained, pace: Pace::of(2_000, 500, 2, 10) }
+        let pace = Pace {
+            timeout: Duration::from_secs(2),
+            first_pause: Duration::from_millis(500),
+            longest_pause: Duration::from_secs(2),
+            settled_pause: Duration::from_secs(10),
+        };
+        SourceKind { name: "file", origin: Origin::Maintained, pace }
     }
 
     async fn lookup(&mut self, _context: &LookupContext) -> Result<Found, Failure> {

@@ -90,8 +90,13 @@ impl Static {
 #[async_trait]
 impl Source for Static {
     fn kind(&self) -> SourceKind {
-        // A timeout of 4 s. Pauses grow from 0.5 s to 10 s while peers are missing, and are 60 s otherwise.
-        SourceKind { name: "static", origin: Origin::Configured, pace: Pace::of(4_000, 500, 10, 60) }
+        let pace = Pace {
+            timeout: Duration::from_secs(4),
+            first_pause: Duration::from_millis(500),
+            longest_pause: Duration::from_secs(10),
+            settled_pause: Duration::from_secs(60),
+        };
+        SourceKind { name: "static", origin: Origin::Configured, pace }
     }
 
     async fn lookup(&mut self, _context: &LookupContext) -> Result<Found, Failure> {
@@ -126,8 +131,13 @@ pub(super) struct LedgerPeers {
 #[async_trait]
 impl Source for LedgerPeers {
     fn kind(&self) -> SourceKind {
-        // A timeout of 4 s. Pauses grow from 1 s to 10 s while peers are missing, and are 300 s otherwise.
-        SourceKind { name: "remembered", origin: Origin::Remembered, pace: Pace::of(4_000, 1_000, 10, 300) }
+        let pace = Pace {
+            timeout: Duration::from_secs(4),
+            first_pause: Duration::from_secs(1),
+            longest_pause: Duration::from_secs(10),
+            settled_pause: Duration::from_secs(300),
+        };
+        SourceKind { name: "remembered", origin: Origin::Remembered, pace }
     }
 
     async fn lookup(&mut self, _context: &LookupContext) -> Result<Found, Failure> {

@@ -53,9 +53,14 @@ impl Drop for RunningDaemon {
 #[async_trait]
 impl Source for Mdns {
     fn kind(&self) -> SourceKind {
-        // A timeout of 4 s. Pauses grow from 1 s to 5 s while peers are missing, and are 60 s otherwise. They can be
-        // short, because a lookup only reads the announcements that a background thread has received.
-        SourceKind { name: "mdns", origin: Origin::Authenticated, pace: Pace::of(4_000, 1_000, 5, 60) }
+        // The pauses can be short, because a lookup only reads what a background thread has received.
+        let pace = Pace {
+            timeout: Duration::from_secs(4),
+            first_pause: Duration::from_secs(1),
+            longest_pause: Duration::from_secs(5),
+            settled_pause: Duration::from_secs(60),
+        };
+        SourceKind { name: "mdns", origin: Origin::Authenticated, pace }
     }
 
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {

@@ -16,17 +16,6 @@ pub struct Pace {
     pub settled_pause: Duration,
 }
 
-impl Pace {
-    pub const fn of(timeout_ms: u64, first_ms: u64, longest_secs: u64, settled_secs: u64) -> Self {
-        Self {
-            timeout: Duration::from_millis(timeout_ms),
-            first_pause: Duration::from_millis(first_ms),
-            longest_pause: Duration::from_secs(longest_secs),
-            settled_pause: Duration::from_secs(settled_secs),
-        }
-    }
-}
-
 /// Longest pause that a source can ask for.
 const MAX_PAUSE: Duration = Duration::from_secs(600);
 /// A pause varies by this much either way, so that machines that start together do not ask together.
@@ -86,7 +75,12 @@ mod tests {
 
     use super::*;
 
-    const PACE: Pace = Pace::of(1_000, 500, 10, 60);
+    const PACE: Pace = Pace {
+        timeout: Duration::from_secs(1),
+        first_pause: Duration::from_millis(500),
+        longest_pause: Duration::from_secs(10),
+        settled_pause: Duration::from_secs(60),
+    };
 
     #[test]
     fn the_pause_doubles_up_to_its_bound_and_is_long_once_settled() {

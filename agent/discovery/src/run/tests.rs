@@ -16,7 +16,13 @@ struct Told {
 #[async_trait]
 impl Source for Told {
     fn kind(&self) -> SourceKind {
-        SourceKind { name: self.name, origin: Origin::Maintained, pace: Pace::of(2_000, 1_000, 8, 60) }
+        let pace = Pace {
+            timeout: Duration::from_secs(2),
+            first_pause: Duration::from_secs(1),
+            longest_pause: Duration::from_secs(8),
+            settled_pause: Duration::from_secs(60),
+        };
+        SourceKind { name: self.name, origin: Origin::Maintained, pace }
     }
     async fn lookup(&mut self, _context: &LookupContext) -> Result<Found, Failure> {
         let at = self.asked.fetch_add(1, Ordering::SeqCst).min(self.answers.len() - 1);
