@@ -8,7 +8,7 @@ use std::time::Duration;
 use muster_core::backup::{DAY, HOUR, made_at};
 use muster_core::config::Settings;
 use muster_core::feature::{Situation, View};
-use muster_core::gossip::{BackupClaim, Role};
+use muster_core::gossip::{BackupClaim, Claim, Role};
 use muster_core::types::{Datastore, NodeId, Phase};
 
 use super::facts::{Backups, BackupsSeen};
@@ -37,14 +37,15 @@ struct Holder<'a> {
     /// Its failure domain.
     zone: &'a str,
     is_server: bool,
-    serves: bool,
+    can_make_backup: bool,
     backups: &'a BackupClaim,
 }
 
 struct Inputs<'a> {
     seen: View<'a, Backups>,
     settings: &'a Settings,
-    here: &'a BackupsSeen,
+    /// This machine's backups, and its work on them.
+    local: &'a BackupsSeen,
     /// The cluster's live machines that keep backups, and this one.
     holders: Vec<Holder<'a>>,
 }
@@ -57,8 +58,8 @@ pub(super) fn next_step(
     if super::final_backup::is_due(seen) {
         return None;
     }
-    let here = seen.own.local.as_ref()?;
-    if here.is_busy || seen.record.certificate.is_none() {
+    let local = seen.own.local.as_ref()?;
+    if local.is_busy || seen.record.certificate.is_none() {
         return None;
     }
     let others = seen.live_members().filter_map(|claim| {
@@ -68,18 +69,18 @@ pub(super) fn next_step(
             address: claim.address,
             zone: &claim.zone,
             is_server: claim.role == Role::Server,
-            serves: claim.serves() && claim.phase == Phase::Serving,
+            can_make_backup: can_make_backup(claim),
         })
     });
     let this_machine = Holder {
-        backups: &here.local_backups,
+        backups: &local.local_backups,
         id: &seen.node.id,
         address: seen.node.address,
         zone: seen.core.zone(settings),
         is_server: situation.role == Role::Server,
-        serves: seen.core.serves() && situation.phase == Phase::Serving,
+        can_make_backup: seen.core.serves() && situation.phase == Phase::Serving,
     };
-    let inputs = Inputs { seen, settings, here, holders: others.chain([this_machine]).collect() };
+    let inputs = Inputs { seen, settings, local, holders: others.chain([this_machine]).collect() };
 
     plan_prune(&inputs)
         .or_else(|| plan_make_or_copy(&inputs))
@@ -87,20 +88,25 @@ pub(super) fn next_step(
         .or_else(|| plan_upload(&inputs))
 }
 
+/// A degraded server also has a vote and an API, but leaves the backup to a healthy one.
+fn can_make_backup(claim: &Claim) -> bool {
+    claim.serves() && claim.phase == Phase::Serving
+}
+
 fn plan_prune(inputs: &Inputs<'_>) -> Option<RoutineStep> {
     let has_listened = inputs.seen.core.running_for() >= FIRST_PRUNE_DELAY;
-    (inputs.here.needs_pruning && has_listened)
+    (inputs.local.needs_pruning && has_listened)
         .then(|| RoutineStep::Prune { keep: find_last_tested(&inputs.holders) })
 }
 
 fn plan_make_or_copy(inputs: &Inputs<'_>) -> Option<RoutineStep> {
-    let Inputs { seen, settings, here, holders } = inputs;
+    let Inputs { seen, settings, local, holders } = inputs;
     let backoff = |failures| match failures {
         0 => MIN_INTERVAL,
         1 => FIRST_RETRY_DELAY,
         _ => RETRY_DELAY,
     };
-    if here.last_attempt.is_some_and(|(at, failures)| seen.age(at) < backoff(failures)) {
+    if local.last_attempt.is_some_and(|(at, failures)| seen.age(at) < backoff(failures)) {
         return None;
     }
     if find_overdue(inputs).is_some_and(|overdue| has_turn_to_make(&seen.node.id, holders, overdue)) {
@@ -109,22 +115,23 @@ fn plan_make_or_copy(inputs: &Inputs<'_>) -> Option<RoutineStep> {
     if is_removed(inputs) {
         return None;
     }
-    let id = find_backup_to_copy(&seen.node.id, holders, settings.backups.copies, here.now_unix)?;
+    let id = find_backup_to_copy(&seen.node.id, holders, settings.backups.copies, local.now_unix)?;
     Some(RoutineStep::Copy { id: id.to_owned(), from: find_sources(inputs, id) })
 }
 
 fn plan_test(inputs: &Inputs<'_>) -> Option<RoutineStep> {
-    let Inputs { seen, here, holders, .. } = inputs;
+    let Inputs { seen, local, holders, .. } = inputs;
     // With an external database, a backup holds only files, so there is no snapshot to test.
     if seen.core.datastore() == Datastore::Database || is_removed(inputs) {
         return None;
     }
-    let has_tested_today = here.tested_unix.is_some_and(|at| here.now_unix.saturating_sub(at) < DAY);
-    if has_tested_today || !has_turn_to_test(&seen.node.id, holders, here.muster_started_unix, here.now_unix)
+    let has_tested_today = local.tested_unix.is_some_and(|at| local.now_unix.saturating_sub(at) < DAY);
+    if has_tested_today
+        || !has_turn_to_test(&seen.node.id, holders, local.muster_started_unix, local.now_unix)
     {
         return None;
     }
-    let id = newest(holders, here.now_unix)?;
+    let id = newest(holders, local.now_unix)?;
     Some(RoutineStep::Test { id: id.to_owned(), from: find_sources(inputs, id) })
 }
 
@@ -134,7 +141,7 @@ fn is_removed(inputs: &Inputs<'_>) -> bool {
 }
 
 fn plan_upload(inputs: &Inputs<'_>) -> Option<RoutineStep> {
-    let id = inputs.here.pending_upload.as_ref()?;
+    let id = inputs.local.pending_upload.as_ref()?;
     if is_upload_backing_off(inputs, id) {
         return None;
     }
@@ -143,8 +150,8 @@ fn plan_upload(inputs: &Inputs<'_>) -> Option<RoutineStep> {
 
 /// The backoff applies only to the backup that failed, and ends early if a later check finds the store writable.
 fn is_upload_backing_off(inputs: &Inputs<'_>, id: &str) -> bool {
-    let Some((failed_at, failed_id)) = &inputs.here.last_failed_upload else { return false };
-    let is_writable_again = match &inputs.here.store_check {
+    let Some((failed_at, failed_id)) = &inputs.local.last_failed_upload else { return false };
+    let is_writable_again = match &inputs.local.store_check {
         Some((checked_at, check)) => checked_at >= failed_at && check.can_write(),
         None => false,
     };
@@ -183,17 +190,17 @@ fn find_overdue(inputs: &Inputs<'_>) -> Option<Duration> {
 }
 
 fn overdue_by_schedule(inputs: &Inputs<'_>) -> Option<Duration> {
-    let Inputs { settings, here, holders, .. } = inputs;
+    let Inputs { settings, local, holders, .. } = inputs;
     let past_first_delay = time_past_first_delay(inputs)?;
-    let Some(made_unix) = newest(holders, here.now_unix).and_then(made_at) else {
+    let Some(made_unix) = newest(holders, local.now_unix).and_then(made_at) else {
         return Some(past_first_delay);
     };
-    let age = Duration::from_secs(here.now_unix.saturating_sub(made_unix).try_into().unwrap_or_default());
+    let age = Duration::from_secs(local.now_unix.saturating_sub(made_unix).try_into().unwrap_or_default());
     age.checked_sub(settings.backups.every)
 }
 
 fn overdue_after_settings_change(inputs: &Inputs<'_>) -> Option<Duration> {
-    let (revision, changed_at) = inputs.here.last_change?;
+    let (revision, changed_at) = inputs.local.last_change?;
     let mut saved_revisions = inputs.holders.iter().filter_map(|holder| holder.backups.settings);
     if saved_revisions.any(|saved| saved >= revision) {
         return None;
@@ -227,7 +234,7 @@ fn lacks_backup_since_restore(inputs: &Inputs<'_>) -> bool {
 /// Whether this machine makes a backup that is overdue. The servers take turns: if one makes none, the next does.
 fn has_turn_to_make(me: &NodeId, holders: &[Holder<'_>], overdue: Duration) -> bool {
     let mut serving: Vec<&NodeId> =
-        holders.iter().filter(|holder| holder.serves).map(|holder| holder.id).collect();
+        holders.iter().filter(|holder| holder.can_make_backup).map(|holder| holder.id).collect();
     serving.sort();
     let position = serving.iter().position(|id| *id == me);
     position.is_some_and(|position| overdue >= TAKEOVER_DELAY.saturating_mul(position as u32))

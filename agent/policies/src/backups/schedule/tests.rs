@@ -41,7 +41,7 @@ fn holders(all: &[Machine]) -> Vec<Holder<'_>> {
             address: address(0),
             zone,
             is_server: *server,
-            serves: *server,
+            can_make_backup: *server,
             backups: has,
         })
         .collect()
