@@ -27,10 +27,6 @@ use crate::secrets::key_file;
 /// address is detected elsewhere.
 pub(super) const NOT_SETTINGS: [&str; 7] =
     ["advertise-address", "agent-token-file", "cluster-init", "node-ip", "node-name", "server", "token-file"];
-/// The record's entry that identifies the k3s binary, by inode, size and modification time.
-const BINARY_ENTRY: &str = "k3s";
-/// The record's entry for the state of the keys that encrypt Secrets.
-const KEYS_ENTRY: &str = "encryption-state.json";
 
 const RESTART_ADVICE: &str = "changed settings are not applied or tried until k3s starts again. To record them: systemctl restart k3s, or k3s-agent";
 /// The record. It is padded to 4 KiB, so that a later record can overwrite it in place on a full disk.
@@ -38,22 +34,32 @@ pub const FILE: StateFile<Started> = StateFile {
     encode: |started| Some(format!("{:4096}", serde_json::to_string(started).ok()?).into_bytes().into()),
     ..StateFile::json("k3s-started.json", RESTART_ADVICE)
 };
-/// The k3s versions of the running and the installed binary, keyed by the binary's identity (see `BINARY_ENTRY`).
+/// The k3s versions of the running and the installed binary, keyed by the binary's identity (`Started::binary`).
 pub const RELEASES: StateFile<BTreeMap<String, String>> = StateFile::json("k3s-releases.json", LEARNED_AGAIN);
 
-/// A digest of each setting by its name, and which file the binary is. No values: they may be secrets.
+/// What k3s was started with.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Started(BTreeMap<String, String>);
+pub struct Started {
+    /// Identifies the k3s binary, by inode, size and modification time.
+    #[serde(rename = "k3s", default, skip_serializing_if = "Option::is_none")]
+    binary: Option<String>,
+    /// The state of the keys that encrypt Secrets.
+    #[serde(rename = "encryption-state.json", default, skip_serializing_if = "Option::is_none")]
+    key_state: Option<String>,
+    /// A digest of each setting, by its name. No values, because they may be secrets.
+    #[serde(flatten)]
+    digests: BTreeMap<String, String>,
+}
 
 impl Started {
     /// The settings that k3s would start with now. `None` if any of them cannot be read.
     pub fn from_current_files(paths: &Paths) -> Option<Self> {
         let mut config = read_mapping(text_for_k3s(&paths.config()).yes()?).ok()?;
         ignore_startup_taint(&mut config);
-        let mut entries = hash_flags(&config)?;
+        let mut digests = hash_flags(&config)?;
         // If a drop-in sets `secrets-encryption`, Muster copies it to config.yaml. The copy must not count as a change.
         if drop_ins(paths).iter().any(|file| file.keys.contains_key(key_file::FLAG)) {
-            entries.remove(key_file::FLAG);
+            digests.remove(key_file::FLAG);
         }
 
         let extra = extra_config_files(paths).into_result().ok()?.unwrap_or_default();
@@ -64,27 +70,26 @@ impl Started {
         for path in drop_ins.map(|(_, path)| path).chain([registries]) {
             if let Some(text) = fs::read_text(&path).ok()? {
                 let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-                entries.insert(name, short_hash(text.as_bytes()));
+                digests.insert(name, short_hash(text.as_bytes()));
                 settings_text.push_str(&text);
             }
         }
-        entries.extend(hash_distributed_files(paths, &settings_text)?);
+        digests.extend(hash_distributed_files(paths, &settings_text)?);
         if let Some(text) = super::memory_reserve::read_if_chosen_by_setting(paths).ok()? {
-            entries.insert("host.memory-reserve".to_owned(), short_hash(text.as_bytes()));
+            digests.insert("host.memory-reserve".to_owned(), short_hash(text.as_bytes()));
         }
 
         let binary = fs::known_metadata(&paths.binary).assume_absent("this function then returns None")?;
-        let binary_identity = format!("{}-{}-{}", binary.ino(), binary.size(), binary.mtime());
-        entries.insert(BINARY_ENTRY.to_owned(), binary_identity);
-        if let Known::Yes(state) = key_file::state(paths) {
-            entries.insert(KEYS_ENTRY.to_owned(), state.0);
-        }
-        Some(Self(entries))
+        Some(Self {
+            binary: Some(format!("{}-{}-{}", binary.ino(), binary.size(), binary.mtime())),
+            key_state: key_file::state(paths).yes().map(|state| state.0.clone()),
+            digests,
+        })
     }
 
     /// The state of the keys that encrypt Secrets, as recorded.
     pub fn key_state(&self) -> Option<KeyState> {
-        self.0.get(KEYS_ENTRY).cloned().map(KeyState)
+        self.key_state.clone().map(KeyState)
     }
 
     /// The settings that k3s was started with. `None` if they are unknown.
@@ -133,12 +138,12 @@ impl Started {
     /// Saves the installed binary's version. Once an upgrade has replaced that file, the version of the k3s that
     /// still runs could otherwise be learned only by asking it, and it may not respond.
     pub fn remember_release(&self, paths: &Paths, release: &str) {
-        let Some(binary) = self.0.get(BINARY_ENTRY) else { return };
+        let Some(binary) = &self.binary else { return };
         let mut releases = read_releases(paths);
         if releases.get(binary).is_some_and(|known| known == release) {
             return;
         }
-        let running_binary = Self::read(paths).and_then(|record| record.0.get(BINARY_ENTRY).cloned());
+        let running_binary = Self::read(paths).and_then(|record| record.binary);
         releases.retain(|binary, _| Some(binary) == running_binary.as_ref());
         releases.insert(binary.clone(), release.to_owned());
         if let Err(error) = RELEASES.replace(&paths.state_dir, &releases) {
@@ -148,22 +153,24 @@ impl Started {
 
     /// The release with which k3s was started.
     pub fn release(&self, paths: &Paths) -> Option<String> {
-        read_releases(paths).remove(self.0.get(BINARY_ENTRY)?)
+        read_releases(paths).remove(self.binary.as_ref()?)
     }
 
     /// The names of the settings that differ between this record and `from_current_files`.
     pub fn list_changes(&self, now: &Self) -> Vec<String> {
-        let added = now.0.keys().filter(|key| !self.0.contains_key(*key));
-        let settings = self.0.keys().chain(added).filter(|key| *key != BINARY_ENTRY && *key != KEYS_ENTRY);
-        settings
-            .filter(|key| self.0.get(*key) != now.0.get(*key))
-            .map(|key| if now.0.contains_key(key) { key.clone() } else { format!("{key} (removed)") })
+        let (before, now) = (&self.digests, &now.digests);
+        let added = now.keys().filter(|key| !before.contains_key(*key));
+        before
+            .keys()
+            .chain(added)
+            .filter(|key| before.get(*key) != now.get(*key))
+            .map(|key| if now.contains_key(key) { key.clone() } else { format!("{key} (removed)") })
             .collect()
     }
 
     /// Whether k3s was started from the binary that is there now.
     pub fn has_same_binary(&self, now: &Self) -> bool {
-        self.0.get(BINARY_ENTRY) == now.0.get(BINARY_ENTRY)
+        self.binary == now.binary
     }
 }
 
@@ -258,6 +265,17 @@ mod tests {
         assert_eq!(changed(), Some(vec![]));
         put("config.yaml", "server: [\n");
         assert_eq!(changed(), None, "what cannot be read is not known to differ");
+    }
+
+    #[test]
+    fn the_stored_record_is_one_map_of_texts() {
+        let stored =
+            serde_json::json!({ "k3s": "1-2-3", "encryption-state.json": "start-a1", "disable": "56fa" });
+        let record: Started = serde_json::from_value(stored.clone()).unwrap();
+
+        assert_eq!(record.key_state(), Some(KeyState("start-a1".to_owned())));
+        assert_eq!(record.list_changes(&Started::default()), ["disable (removed)"]);
+        assert_eq!(serde_json::to_value(record).unwrap(), stored);
     }
 
     #[test]

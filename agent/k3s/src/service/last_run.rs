@@ -21,9 +21,9 @@ const CONFIRM_DELAY: Duration = Duration::from_secs(2);
 
 /// The device and inode of etcd's log directory. etcd holds it open, so no other directory gets the same
 /// numbers.
-pub type LogIdentity = (u64, u64);
+pub type WalInode = (u64, u64);
 
-pub fn log_identity(data_dir: &Path) -> Known<LogIdentity> {
+pub fn read_wal_inode(data_dir: &Path) -> Known<WalInode> {
     let path = data_dir.join("server/db/etcd/member/wal");
     fs::known_metadata(&path).map(|metadata| (metadata.dev(), metadata.ino()))
 }
@@ -42,7 +42,8 @@ struct Note {
     service: String,
     pid: u32,
     /// The etcd log directory that this process had when it was first seen as a voter.
-    log: Option<LogIdentity>,
+    #[serde(rename = "log")]
+    wal_inode: Option<WalInode>,
     state: State,
 }
 
@@ -52,107 +53,145 @@ pub struct Reading<'a> {
     pub unit: &'a Known<UnitState>,
     /// Whether this machine is an etcd voter.
     pub is_voter: bool,
-    pub log: Known<LogIdentity>,
+    pub wal_inode: Known<WalInode>,
 }
 
-/// The last run of k3s in this boot.
+/// What is known of k3s's last run.
+#[derive(Debug, Default)]
+enum Run {
+    /// k3s has not run since the boot, or it was Muster or the gate that stopped it.
+    #[default]
+    None,
+    /// The note passes from one process of Muster to the next, which has not yet seen k3s up or down.
+    Inherited(Note),
+    Up(Note),
+    /// etcd's log directory was replaced or removed under the running process.
+    UpOnReplacedData(Note),
+    StoppedByHand {
+        note: Note,
+        since: Instant,
+    },
+}
+
+impl Run {
+    fn note(&self) -> Option<&Note> {
+        match self {
+            Self::None => None,
+            Self::Inherited(note)
+            | Self::Up(note)
+            | Self::UpOnReplacedData(note)
+            | Self::StoppedByHand { note, .. } => Some(note),
+        }
+    }
+
+    fn next(self, now: Instant, reading: &Reading<'_>) -> Self {
+        let unit = match reading.unit {
+            Known::Yes(unit) if unit.was_refused_by_gate() && unit.is_down() => return Self::None,
+            Known::Yes(unit) => unit,
+            Known::Absent => return Self::None,
+            Known::Unknown(_) => return self,
+        };
+        let is_of_this_role = self.note().is_some_and(|note| note.service == reading.role.service());
+        let run = if is_of_this_role { self } else { Self::None };
+
+        if unit.is_up() {
+            run.seen_up(unit.main_pid, reading)
+        } else if unit.is_down() {
+            run.seen_down(now)
+        } else {
+            run
+        }
+    }
+
+    fn seen_up(&self, pid: u32, reading: &Reading<'_>) -> Self {
+        let noted = self.note().filter(|note| note.pid == pid).and_then(|note| note.wal_inode);
+        let current = reading.wal_inode.yes().copied();
+        let note = Note {
+            service: reading.role.service().to_owned(),
+            pid,
+            wal_inode: if reading.is_voter { noted.or(current) } else { noted },
+            state: State::Running,
+        };
+
+        let can_compare = noted.is_some() && !reading.wal_inode.is_unknown();
+        if can_compare && noted != current { Self::UpOnReplacedData(note) } else { Self::Up(note) }
+    }
+
+    fn seen_down(self, now: Instant) -> Self {
+        let (mut note, since) = match self {
+            Self::None => return Self::None,
+            Self::StoppedByHand { note, since } => (note, since),
+            Self::Inherited(note) | Self::Up(note) | Self::UpOnReplacedData(note) => (note, now),
+        };
+        if note.state == State::Unwatched {
+            return Self::None;
+        }
+        if now - since >= CONFIRM_DELAY {
+            note.state = State::Stopped;
+        }
+        Self::StoppedByHand { note, since }
+    }
+}
+
+/// The last run of k3s in this boot, and its note on disk.
 #[derive(Debug)]
 pub struct LastRun {
+    run: Run,
     path: PathBuf,
-    note: Option<Note>,
-    /// The note as it is on disk.
     saved: Option<Note>,
-    down_since: Option<Instant>,
-    data_replaced: bool,
 }
 
 impl LastRun {
     pub fn load(run_dir: &Path) -> Self {
         let path = run_dir.join("k3s-run.json");
-        let note: Option<Note> =
+        let saved: Option<Note> =
             fs::known_json(&path).assume_absent("k3s then counts as not having run since the boot");
-        Self { path, saved: note.clone(), note, down_since: None, data_replaced: false }
+        Self { run: saved.clone().map_or(Run::None, Run::Inherited), path, saved }
     }
 
     /// True as soon as k3s is seen down. Only the note waits for `CONFIRM_DELAY`.
     pub fn is_stopped_by_hand(&self) -> bool {
-        self.down_since.is_some()
+        matches!(self.run, Run::StoppedByHand { .. })
     }
 
     /// Whether etcd's log directory was replaced or removed while this k3s process ran.
     pub fn is_data_replaced(&self) -> bool {
-        self.data_replaced
+        matches!(self.run, Run::UpOnReplacedData(_))
     }
 
-    /// Updates the note from the service's current state. `reading` is `None` on a machine that has no role.
+    /// `reading` is `None` on a machine that has no role.
     pub fn update(&mut self, now: Instant, reading: Option<Reading<'_>>) {
-        let Some(Reading { role, unit, is_voter, log }) = reading else { return self.clear() };
-        let unit = match unit {
-            Known::Yes(unit) if unit.was_refused_by_gate() && unit.is_down() => return self.clear(),
-            Known::Yes(unit) => unit,
-            Known::Absent => return self.clear(),
-            Known::Unknown(_) => return,
+        self.run = match reading {
+            Some(reading) => std::mem::take(&mut self.run).next(now, &reading),
+            None => Run::None,
         };
-        // A note about the other role's service is obsolete.
-        self.note.take_if(|note| note.service != role.service());
-        if unit.is_up() {
-            self.note_running(role, unit.main_pid, is_voter, &log);
-        } else if unit.is_down() {
-            self.note_down(now);
-        }
-    }
-
-    fn note_running(&mut self, role: K3sRole, pid: u32, is_voter: bool, log: &Known<LogIdentity>) {
-        let noted_log = self.note.as_ref().filter(|note| note.pid == pid).and_then(|note| note.log);
-        let current_log = log.yes().copied();
-        let can_compare = noted_log.is_some() && !log.is_unknown();
-        self.data_replaced = can_compare && noted_log != current_log;
-
-        let log = if is_voter { noted_log.or(current_log) } else { noted_log };
-        self.note = Some(Note { service: role.service().to_owned(), pid, log, state: State::Running });
-        self.down_since = None;
-    }
-
-    fn note_down(&mut self, now: Instant) {
-        let Some(note) = &mut self.note else { return self.clear() };
-        if note.state == State::Unwatched {
-            return self.clear();
-        }
-        let down_since = *self.down_since.get_or_insert(now);
-        if now - down_since >= CONFIRM_DELAY {
-            note.state = State::Stopped;
-        }
-        self.data_replaced = false;
-    }
-
-    fn clear(&mut self) {
-        (self.note, self.down_since, self.data_replaced) = (None, None, false);
     }
 
     /// Call before Muster starts or stops k3s.
     pub fn forget(&mut self) {
-        self.clear();
+        self.run = Run::None;
         self.save();
     }
 
     /// Call when Muster shuts down cleanly.
     pub fn stop_watching(&mut self) {
-        if let Some(note) = self.note.as_mut().filter(|note| note.state == State::Running) {
-            note.state = State::Unwatched;
+        if let Some(note) = self.run.note().filter(|note| note.state == State::Running) {
+            self.run = Run::Inherited(Note { state: State::Unwatched, ..note.clone() });
         }
         self.save();
     }
 
     pub fn save(&mut self) {
-        if self.note == self.saved {
+        let note = self.run.note();
+        if note == self.saved.as_ref() {
             return;
         }
-        let written = match self.note.as_ref().and_then(|note| serde_json::to_vec(note).ok()) {
+        let written = match note.and_then(|note| serde_json::to_vec(note).ok()) {
             Some(text) => fs::write_volatile(&self.path, &text, 0o600),
             None => fs::remove(&self.path),
         };
         match written {
-            Ok(()) => self.saved.clone_from(&self.note),
+            Ok(()) => self.saved = note.cloned(),
             Err(error) => tracing::debug!(error = %chain(&error), "the note of k3s's run could not be saved"),
         }
     }
@@ -162,7 +201,7 @@ impl LastRun {
 mod tests {
     use super::*;
 
-    const LOG: LogIdentity = (1, 100);
+    const LOG: WalInode = (1, 100);
 
     fn unit(active: &str, result: &str, main_pid: u32) -> Known<UnitState> {
         Known::Yes(UnitState {
@@ -177,10 +216,10 @@ mod tests {
         unit("inactive", "success", 0)
     }
 
-    fn see(run: &mut LastRun, second: u64, unit: &Known<UnitState>, log: Known<LogIdentity>) {
+    fn see(run: &mut LastRun, second: u64, unit: &Known<UnitState>, log: Known<WalInode>) {
         run.update(
             Instant::from_secs(second),
-            Some(Reading { role: K3sRole::Server, unit, is_voter: true, log }),
+            Some(Reading { role: K3sRole::Server, unit, is_voter: true, wal_inode: log }),
         );
         run.save();
     }

@@ -49,7 +49,7 @@ use muster_k3s::release::peers::Peers;
 use muster_k3s::release::share::Share;
 use muster_k3s::secrets::encryption;
 use muster_k3s::service::foreign_service;
-use muster_k3s::service::last_run::{LastRun, Reading, log_identity};
+use muster_k3s::service::last_run::{LastRun, Reading, read_wal_inode};
 use muster_kube::NodeInfo;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::net::netif;
@@ -251,8 +251,9 @@ impl K3s {
             _ => None,
         };
         let is_voter = facts.voter() == Known::Yes(true);
-        let log = log_identity(&self.paths.data_dir);
-        self.last_run.update(now, role.map(|role| Reading { role, unit: facts.unit(role), is_voter, log }));
+        let wal_inode = read_wal_inode(&self.paths.data_dir);
+        self.last_run
+            .update(now, role.map(|role| Reading { role, unit: facts.unit(role), is_voter, wal_inode }));
         // Count the pause from the end of the probe, so that slow probes do not run back to back.
         self.facts = Some((clock::now(), facts));
 
