@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::control_loop::Outcome;
-use muster_core::decide::adoption::{AdoptRequest, AdoptionSeen};
+use muster_core::decide::adoption::{AdoptRequest, AdoptionSeen, Readiness};
 use muster_core::decide::gate::may_start_watched;
 use muster_core::decide::{K3sWanted, Readings};
 use muster_core::gossip::Role;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::gate::GateFacts;
 use muster_core::types::AdoptionStep::{self, Done, Reverting, Switching, Trying, Watching};
-use muster_core::types::{CaHash, Known, Switch};
+use muster_core::types::{CaHash, Known, Switch, Unread};
 
 use crate::dice::Dice;
 use crate::healing::{FORMATION_TIMEOUT, one, tell_ends, until};
@@ -250,17 +250,17 @@ impl World {
         let (step, generation) = (seen.record.pending_adoption_step(), seen.record.generation);
         let Some(installed) = &mut self.machine(number).installed else { return };
         installed.work.take_if(|work| (Some(work.0), work.1) != (step, generation));
-        let obstacle = match seen.k3s.ready {
+        let readiness = match seen.k3s.ready {
             Known::Yes(true) if installed.differs && step == Some(Trying(Switch::Service)) => {
-                Known::Yes("k3s started with other flags".to_owned())
+                Readiness::Blocked("k3s started with other flags".to_owned())
             }
-            Known::Yes(true) => Known::Absent,
-            _ => Known::unknown("k3s's flags", "no answer"),
+            Known::Yes(true) => Readiness::Ready,
+            _ => Readiness::Unknown(Unread::new("k3s's flags", "no answer")),
         };
         let ((wal, sqlite), work) = (installed.disk(), installed.work.map(|_| Ok(())));
         let request = Some(installed.request.clone());
         seen.adoption =
-            AdoptionSeen { request, obstacle, wal, sqlite, last_result: work, ..AdoptionSeen::default() };
+            AdoptionSeen { request, readiness, wal, sqlite, last_result: work, ..AdoptionSeen::default() };
     }
 
     /// Checks that a server is stopped only while no other one is away for its turn.

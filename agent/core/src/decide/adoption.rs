@@ -28,9 +28,9 @@ use crate::gossip::Claim;
 use crate::k3s::K3sFault;
 use crate::ledger::{Data, Record};
 use crate::types::AdoptionStep::{self, Done, Resuming, Reverting, Stopping, Switching, Trying, Watching};
-use crate::types::{Adoption, AdoptionClaim, Known, Phase, Rule, Switch, Why, brief};
+use crate::types::{Adoption, AdoptionClaim, Phase, Rule, Switch, Why, brief};
 
-pub use crate::decide::facts::{AdoptRequest, AdoptionSeen};
+pub use crate::decide::facts::{AdoptRequest, AdoptionSeen, Readiness};
 
 /// How long a server with new files waits for its turn to stop k3s. The gate is closed meanwhile, so it then reverts.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -187,7 +187,7 @@ fn explain_failed_switch(adoption: &Adoption) -> Option<Why> {
 
 /// What the operator must do before a take-over: remove an obstacle, or give the order.
 fn explain_need_for_operator(seen: &Observed, adoption: &Adoption) -> Option<Why> {
-    if let Known::Yes(obstacle) = &seen.adoption.obstacle {
+    if let Readiness::Blocked(obstacle) = &seen.adoption.readiness {
         let next = "see docs/adopt.md#if-a-machine-is-not-taken-over";
         return Some(Why::new(Rule::AdoptionBlocked, obstacle.clone(), next));
     }
@@ -281,14 +281,14 @@ fn plan_switch(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
 /// Runs the trial after a switch: starts k3s, then moves on if it works, or reverts if it fails or times out.
 fn plan_trial(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
     let Case { seen, role, .. } = *case;
-    let AdoptionSeen { obstacle, wal, sqlite, sqlite_mib, since, .. } = &seen.adoption;
+    let AdoptionSeen { readiness, wal, sqlite, sqlite_mib, since, .. } = &seen.adoption;
     let is_stopped = seen.is_stopped(role);
     let unhealthy = &seen.restart.health.unhealthy;
     // etcd's log appears when the migration begins, and k3s renames sqlite's file when etcd has every key.
     let is_migrated = wal.yes().is_some() && sqlite.is_absent();
     let is_half_migrated = wal.yes().is_some() && sqlite.yes().is_some();
     let give_up = |cause: &str| commit_failure(case, adoption, Stopping(switch), cause);
-    match (switch, obstacle) {
+    match (switch, readiness) {
         (Switch::Datastore, _) if is_migrated && case.is_k3s_running() => {
             return commit_step(case, &Adoption { sqlite: false, ..adoption.clone() }, Watching);
         }
@@ -297,8 +297,8 @@ fn plan_trial(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
                 "k3s exited while it copied its data into etcd. For the cause: journalctl -u k3s",
             );
         }
-        (Switch::Service, Known::Yes(obstacle)) => return give_up(obstacle),
-        (Switch::Service, Known::Absent) if seen.is_ready(role) && unhealthy.is_none() => {
+        (Switch::Service, Readiness::Blocked(obstacle)) => return give_up(obstacle),
+        (Switch::Service, Readiness::Ready) if seen.is_ready(role) && unhealthy.is_none() => {
             return commit_step(case, adoption, Done);
         }
         _ => {}
@@ -369,7 +369,10 @@ fn describe_step(step: AdoptionStep) -> Why {
 /// What this machine gossips about its adoption. `record` is the ledger as it is on disk.
 pub fn claim(seen: &Observed, record: &Record) -> Option<Box<AdoptionClaim>> {
     let Adoption { step, order, failed, .. } = record.adoption.as_ref()?;
-    let current_obstacle = seen.adoption.obstacle.yes().filter(|_| *step == Watching);
+    let current_obstacle = match &seen.adoption.readiness {
+        Readiness::Blocked(obstacle) if *step == Watching => Some(obstacle),
+        _ => None,
+    };
     Some(Box::new(AdoptionClaim {
         order: *order,
         watched: *step != Done,
@@ -384,6 +387,7 @@ mod tests {
     use super::*;
     use crate::decide::heal::tests::healer;
     use crate::decide::tests::{record, settings};
+    use crate::types::Known;
 
     #[test]
     fn a_large_sqlite_file_gets_more_time_to_move() {

@@ -11,7 +11,7 @@ use crate::gossip::Role;
 use crate::k3s::K3sFault;
 use crate::k3s::damage::DamageSeen;
 use crate::k3s::facts::MissingMount;
-use crate::types::{CaHash, Instant, Known, MemberSeen, NodeId, Pause, Why};
+use crate::types::{CaHash, Instant, Known, MemberSeen, NodeId, Pause, Unread, Why};
 
 /// This machine's state in its cloud's group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -374,11 +374,24 @@ pub enum AdoptRequest {
     },
 }
 
+/// Whether k3s would run as before under Muster or, after the switch, does so.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Readiness {
+    Ready,
+    Blocked(String),
+    Unknown(Unread),
+}
+
+impl Default for Readiness {
+    fn default() -> Self {
+        Self::Unknown(Unread::new("this fact", "not looked at yet"))
+    }
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AdoptionSeen {
     pub request: Option<AdoptRequest>,
-    /// Why k3s would not run as before under Muster, or fails after the switch. Absent once it is proved to work.
-    pub obstacle: Known<String>,
+    pub readiness: Readiness,
     /// etcd's log.
     pub wal: Known<()>,
     /// sqlite's file. k3s renames it when etcd has every key.

@@ -4,16 +4,17 @@
 use std::borrow::Cow;
 
 use crate::decide::admission::{self, Operation};
+use crate::decide::facts::Readiness;
 use crate::decide::observed::Observed;
 use crate::gossip::Role;
 use crate::types::AdoptionStep::{Switching, Watching};
-use crate::types::{Known, Rule, Switch, Why};
+use crate::types::{Rule, Switch, Why};
 
 /// Whether this machine asks for its turn to restart k3s under Muster, or is using that turn.
 pub(in crate::decide) fn is_due(seen: &Observed) -> bool {
     let Some((adoption, role)) = seen.record.adoption.as_ref().zip(seen.record.role()) else { return false };
     let is_ordered = adoption.step == Watching && adoption.order > 0 && adoption.failed.is_none();
-    let is_unblocked = || seen.adoption.obstacle.is_absent() && explain_wait(seen, role).is_none();
+    let is_unblocked = || seen.adoption.readiness == Readiness::Ready && explain_wait(seen, role).is_none();
     adoption.step == Switching(Switch::Service) || (is_ordered && is_unblocked())
 }
 
@@ -22,7 +23,7 @@ pub(in crate::decide) fn explain_wait(seen: &Observed, role: Role) -> Option<Cow
     if let Some(next) = admission::find_wait_before_turn_request(seen, Operation::TakeOver) {
         return Some(next);
     }
-    if let Known::Unknown(unread) = &seen.adoption.obstacle {
+    if let Readiness::Unknown(unread) = &seen.adoption.readiness {
         return Some(format!("waits, because it {unread}").into());
     }
     if role == Role::Agent && seen.other_servers().next().is_none() {

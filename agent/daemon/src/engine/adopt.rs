@@ -12,11 +12,11 @@ use muster_config::OperatorsFile;
 use muster_core::config::K3sSettings;
 use muster_core::control_loop::{Outcome, World, tick};
 use muster_core::decide::K3sWanted;
-use muster_core::decide::adoption::{AdoptRequest, AdoptionSeen};
+use muster_core::decide::adoption::{AdoptRequest, AdoptionSeen, Readiness};
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::Record;
 use muster_core::types::AdoptionStep::{self, Reverting, Switching, Trying, Watching};
-use muster_core::types::{Known, Switch, lock};
+use muster_core::types::{Known, Switch, Unread, lock};
 use muster_k3s::config::{own, place};
 use muster_k3s::service::foreign_service;
 use muster_sys::edge::fs;
@@ -72,7 +72,7 @@ impl RealWorld {
         let step = record.pending_adoption_step();
         self.adoption_work.take_if(|(worked_step, _)| Some(*worked_step) != step);
 
-        let obstacle = self.read_obstacle(record);
+        let readiness = self.check_readiness(record);
         let (wal, sqlite) = match self.k3s.facts() {
             Some(facts) if step.is_some() => (facts.disk.wal.clone(), facts.disk.sqlite.clone()),
             _ => (Known::default(), Known::default()),
@@ -80,24 +80,24 @@ impl RealWorld {
         let last_result = self.adoption_work.as_ref().map(|(_, result)| result.clone());
         let is_migrating = step == Some(Trying(Switch::Datastore));
         let sqlite_mib = if is_migrating { sqlite::size_in_mib(&self.k3s.paths).unwrap_or(0) } else { 0 };
-        AdoptionSeen { request, obstacle, wal, sqlite, sqlite_mib, last_result, ..AdoptionSeen::default() }
+        AdoptionSeen { request, readiness, wal, sqlite, sqlite_mib, last_result, ..AdoptionSeen::default() }
     }
 
-    /// What blocks the pending step. It is unknown at the steps that do not check for obstacles.
-    fn read_obstacle(&self, record: &Record) -> Known<String> {
+    /// Whether anything blocks the pending step. It is unknown at the steps that do not check for obstacles.
+    fn check_readiness(&self, record: &Record) -> Readiness {
         let step = record.pending_adoption_step();
         let found = match (step, record.role().and_then(K3sRole::of)) {
             (Some(Watching), Some(role)) => self.find_obstacle_to_switch(record, role),
             (Some(Trying(Switch::Service)), Some(role)) => self.difference_after_start(role),
-            _ => return Known::default(),
+            _ => return Readiness::default(),
         };
         match found {
-            Ok(Some(obstacle)) => Known::Yes(obstacle),
+            Ok(Some(obstacle)) => Readiness::Blocked(obstacle),
             Ok(None) if step == Some(Watching) && sqlite::lacks_snapshot(&self.k3s.paths) => {
-                Known::unknown("etcd's first snapshot", "Muster is making etcd write it")
+                Readiness::Unknown(Unread::new("etcd's first snapshot", "Muster is making etcd write it"))
             }
-            Ok(None) => Known::Absent,
-            Err(cause) => Known::unknown("k3s's flags", format!("{cause:#}")),
+            Ok(None) => Readiness::Ready,
+            Err(cause) => Readiness::Unknown(Unread::new("k3s's flags", format!("{cause:#}"))),
         }
     }
 

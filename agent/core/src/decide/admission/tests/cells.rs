@@ -6,6 +6,7 @@
 use std::cell::Cell;
 
 use super::*;
+use crate::decide::adoption::Readiness;
 use crate::decide::heal::{LeaseHolder, SPLIT_DELAY};
 use crate::decide::recover::RecoverRequest;
 use crate::decide::testing::stand_in::StandIn;
@@ -72,7 +73,7 @@ fn prepare(operation: Operation) -> Observed {
             });
         }
         Operation::TakeOver => {
-            seen.adoption.obstacle = Known::Absent;
+            seen.adoption.readiness = Readiness::Ready;
             record(&mut seen).adoption = watching();
         }
         Operation::Rejoin => {

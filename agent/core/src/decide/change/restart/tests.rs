@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::decide::adoption::Readiness;
 use crate::decide::testing::{NO_TURN, PAUSED, SILENT, acts, happens_unless, in_its_turn, peer};
 use crate::decide::tests::{decide, heal_of, pause, record, settings};
 use crate::decide::{Act, Observed};
@@ -45,7 +46,7 @@ fn a_take_over_that_waits_for_a_lost_server_names_the_way_out() {
     let mut seen = in_its_turn();
     let step = crate::types::AdoptionStep::Watching;
     record(&mut seen).adoption = Some(crate::types::Adoption { step, sqlite: false, order: 1, failed: None });
-    seen.adoption.obstacle = Known::Absent;
+    seen.adoption.readiness = Readiness::Ready;
     let advises = |seen: &Observed| {
         decide(seen, &settings(&[])).why.iter().any(|why| why.next.ends_with("kubectl delete node node3"))
     };
