@@ -5,9 +5,8 @@
 //! Without such a chain, the bytes are hashed. This follows `hashCA` in k3s's `pkg/clientaccess/token.go`, except
 //! that validity periods are not checked here.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use muster_core::types::CaHash;
+use pem::{EncodeConfig, LineEnding};
 use ring::digest::{SHA256, digest};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::ParsedExtension;
@@ -63,9 +62,8 @@ impl CaBundle {
         let Some(root) = &self.root else { return self.pem.clone() };
         let blocks = blocks(&self.pem);
         let below = follow_signatures(&blocks, |der, _| der == root, Direction::ToChildren);
-        let text = |Block { der, .. }: &Block<'_>| {
-            format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", STANDARD.encode(der))
-        };
+        let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+        let text = |block: &Block<'_>| pem::encode_config(&pem::Pem::new("CERTIFICATE", &*block.der), config);
         below.into_iter().map(text).collect::<String>().into_bytes()
     }
 
