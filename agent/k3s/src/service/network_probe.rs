@@ -9,8 +9,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
+use hickory_proto::op::ResponseCode::{self, NXDomain, NoError};
+use hickory_proto::op::{Header, Message, Query};
+use hickory_proto::rr::{Name, RecordType};
+use hickory_proto::serialize::binary::BinDecodable;
 use muster_sys::edge::systemd::{InitKind, transient};
-use muster_sys::edge::{exec, fs};
+use muster_sys::edge::{clock, exec, fs};
 use nix::sched::{CloneFlags, setns};
 use serde::{Deserialize, Serialize};
 
@@ -22,13 +26,6 @@ pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// A failed probe is repeated, because each attempt may reach another endpoint of a Service.
 const ATTEMPTS: usize = 2;
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
-/// A DNS header: an arbitrary ID, the flag that asks for recursion, and a count of one question.
-const QUERY_HEADER: [u8; 12] = [0x4d, 0x75, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
-const TYPE_A: u8 = 1;
-const TYPE_NS: u8 = 2;
-const CLASS_IN: u8 = 1;
-const NO_ERROR: u8 = 0;
-const NO_SUCH_NAME: u8 = 3;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -57,9 +54,9 @@ impl NetworkProbe {
                 _ => Ok(()),
             },
             Self::Resolve { server, name } => resolve(*server, name),
-            Self::ResolveRoot(server) => match query_dns(*server, ".", TYPE_NS)?.code {
-                NO_ERROR | NO_SUCH_NAME => Ok(()),
-                code => Err(io::Error::other(format!("it answers with the error code {code}"))),
+            Self::ResolveRoot(server) => match query_dns(*server, ".", RecordType::NS)?.code {
+                NoError | NXDomain => Ok(()),
+                code => Err(io::Error::other(format!("it answers with the error code {}", code.low()))),
             },
             Self::Search { server, domain } => check_search_domain(*server, domain),
         }
@@ -96,25 +93,28 @@ pub fn list_search_domains(paths: &Paths) -> Option<Vec<String>> {
 
 /// Whether any of these name servers can resolve public names. In an air gap none can. Blocks for seconds.
 pub fn any_resolves_root(mut servers: impl Iterator<Item = SocketAddr>) -> bool {
-    servers.any(|server| matches!(query_dns(server, ".", TYPE_NS), Ok(Answer { code: NO_ERROR, .. })))
+    servers.any(|server| matches!(query_dns(server, ".", RecordType::NS), Ok(Answer { code: NoError, .. })))
 }
 
 fn resolve(server: SocketAddr, name: &str) -> io::Result<()> {
-    match query_dns(server, name, TYPE_A)?.code {
-        NO_ERROR => Ok(()),
-        code => Err(io::Error::other(format!("it answers the query for {name} with the error code {code}"))),
+    match query_dns(server, name, RecordType::A)?.code {
+        NoError => Ok(()),
+        code => Err(io::Error::other(format!(
+            "it answers the query for {name} with the error code {}",
+            code.low()
+        ))),
     }
 }
 
 /// See [`NetworkProbe::Search`].
 fn check_search_domain(server: SocketAddr, domain: &str) -> io::Result<()> {
-    let error = match query_dns(server, &format!("example.com.{domain}"), TYPE_A) {
-        Ok(Answer { code: NO_ERROR, has_records: true }) => {
+    let error = match query_dns(server, &format!("example.com.{domain}"), RecordType::A) {
+        Ok(Answer { code: NoError, has_records: true }) => {
             return Err(io::Error::other("any name exists there, as with a wildcard record"));
         }
         // Some signed zones deny a name with an empty answer.
-        Ok(Answer { code: NO_ERROR | NO_SUCH_NAME, .. }) => return Ok(()),
-        Ok(Answer { code, .. }) => io::Error::other(format!("it answers with the error code {code}")),
+        Ok(Answer { code: NoError | NXDomain, .. }) => return Ok(()),
+        Ok(Answer { code, .. }) => io::Error::other(format!("it answers with the error code {}", code.low())),
         Err(error) => error,
     };
 
@@ -123,32 +123,46 @@ fn check_search_domain(server: SocketAddr, domain: &str) -> io::Result<()> {
 }
 
 struct Answer {
-    /// The response code (RCODE).
-    code: u8,
+    code: ResponseCode,
     has_records: bool,
 }
 
 /// Sends one DNS query over UDP, and reads the header of the answer.
-fn query_dns(server: SocketAddr, name: &str, record_type: u8) -> io::Result<Answer> {
-    let mut query = QUERY_HEADER.to_vec();
-    for label in name.split('.').filter(|label| !label.is_empty()) {
-        query.push(u8::try_from(label.len()).map_err(io::Error::other)?);
-        query.extend(label.as_bytes());
-    }
-    // The zero that ends the name, then the type and the class in 16 bits each.
-    query.extend([0, 0, record_type, 0, CLASS_IN]);
+fn query_dns(server: SocketAddr, name: &str, record_type: RecordType) -> io::Result<Answer> {
+    // As bytes, because a search domain need not be a valid host name.
+    let labels = name.split('.').filter(|label| !label.is_empty()).map(str::as_bytes);
+    let mut query = Message::query();
+    query.metadata.recursion_desired = true;
+    query.add_query(Query::query(Name::from_labels(labels).map_err(io::Error::other)?, record_type));
 
     let any: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
-    socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     socket.connect(server)?;
-    socket.send(&query)?;
+    socket.send(&query.to_vec().map_err(io::Error::other)?)?;
 
-    let mut answer = [0; 512];
-    socket.recv(&mut answer)?;
-    // RCODE is the low half of byte 3, and bytes 6 and 7 count the answer's records.
-    Ok(Answer { code: answer[3] & 0x0f, has_records: answer[6..8] != [0, 0] })
+    let header = receive_reply(&socket, query.metadata.id)?;
+    Ok(Answer { code: header.metadata.response_code, has_records: header.counts.answers > 0 })
+}
+
+/// Ignores datagrams with another ID, such as a late reply to an earlier user of the port.
+fn receive_reply(socket: &UdpSocket, id: u16) -> io::Result<Header> {
+    let deadline = clock::since_boot() + ANSWER_TIMEOUT;
+    let mut datagram = [0; 512];
+    loop {
+        let left = deadline.saturating_sub(clock::since_boot());
+        if left.is_zero() {
+            return Err(ErrorKind::TimedOut.into());
+        }
+        socket.set_read_timeout(Some(left))?;
+
+        let length = socket.recv(&mut datagram)?;
+        if let Ok(header) = Header::from_bytes(&datagram[..length])
+            && header.metadata.id == id
+        {
+            return Ok(header);
+        }
+    }
 }
 
 /// Sends the probes in parallel, from this thread's namespace. Returns the error of each. Blocks for seconds.
@@ -197,6 +211,11 @@ mod tests {
 
     use super::*;
 
+    const HEADER_BYTES: usize = 12;
+    const NO_ERROR: u8 = 0;
+    const SERVER_FAILURE: u8 = 2;
+    const NO_SUCH_NAME: u8 = 3;
+
     #[test]
     fn a_refusal_shows_that_a_pod_was_reached_but_not_that_a_service_works() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -227,7 +246,7 @@ mod tests {
             let (length, client) = server.recv_from(&mut packet).unwrap();
             packet[3] = code;
             server.send_to(&packet[..length], client).unwrap();
-            packet[QUERY_HEADER.len()..length].to_vec()
+            packet[HEADER_BYTES..length].to_vec()
         });
 
         (build(address).send_once().err(), answering.join().unwrap())
@@ -245,8 +264,27 @@ mod tests {
     }
 
     #[test]
+    fn only_the_reply_with_the_id_of_the_query_counts() {
+        let server = UdpSocket::bind("127.0.0.1:0").unwrap();
+        server.set_read_timeout(Some(PROCESS_TIMEOUT)).unwrap();
+        let address = server.local_addr().unwrap();
+        let probe = std::thread::spawn(move || resolve(address, "a.local"));
+
+        let mut packet = [0; 512];
+        let (length, client) = server.recv_from(&mut packet).unwrap();
+        let mut foreign = packet;
+        foreign[0] ^= 1;
+        packet[3] = SERVER_FAILURE;
+        for datagram in [&foreign[..length], &packet[..2], &packet[..length]] {
+            server.send_to(datagram, client).unwrap();
+        }
+
+        let error = probe.join().unwrap().unwrap_err();
+        assert_eq!(error.to_string(), "it answers the query for a.local with the error code 2");
+    }
+
+    #[test]
     fn a_search_domain_fails_with_a_record_or_with_an_error_of_its_own() {
-        const SERVER_FAILURE: u8 = 2;
         // Each answer has a code and a number of records. The second one is for the name without the domain.
         for (answers, passes) in [
             (vec![(NO_SUCH_NAME, 0)], true),
