@@ -1,7 +1,6 @@
 //! Tests typical mistakes and their messages: `agent/testdata/config/mistakes.txt`.
 
 use std::fmt::Write;
-use std::path::Path;
 
 use muster_sys::edge::fs;
 
@@ -40,9 +39,7 @@ fn said(case: &str) -> Vec<String> {
 
 #[test]
 fn mistakes() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../testdata/config/mistakes.txt");
-    let golden = fs::read_text(&path).unwrap().unwrap();
-    let mut cases = golden.split("\n== ");
+    let mut cases = include_str!("../../testdata/config/mistakes.txt").split("\n== ");
     let mut now = cases.next().unwrap().to_owned();
     for case in cases {
         let (title, rest) = case.split_once('\n').unwrap();
@@ -54,9 +51,5 @@ fn mistakes() {
         }
         now.push('\n');
     }
-    if std::env::var_os("MUSTER_BLESS").is_some() {
-        return fs::write_volatile(&path, now.as_bytes(), 0o644).unwrap();
-    }
-    let differs = now.lines().zip(golden.lines()).find(|(now, golden)| now != golden);
-    assert!(now == golden, "agent/testdata/config/mistakes.txt differs, first in (now, there): {differs:?}");
+    muster_sys::manual::assert_file("agent/testdata/config/mistakes.txt", &now);
 }

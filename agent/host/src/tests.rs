@@ -35,20 +35,6 @@ pub(super) fn run<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
 }
 
-/// Compares with a file below testdata, or writes it when `MUSTER_BLESS` is set.
-fn golden(name: &str, text: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../testdata/host").join(name);
-    if std::env::var_os("MUSTER_BLESS").is_some() {
-        fs::write_volatile(&path, text.as_bytes(), 0o644).unwrap();
-    }
-    let golden = fs::read_text(&path).unwrap().unwrap_or_default();
-    assert!(
-        golden == text,
-        "{} differs; with MUSTER_BLESS=1 it is written anew. Now:\n{text}",
-        path.display()
-    );
-}
-
 #[test]
 fn captured_hosts_have_their_golden_plans() {
     let trees = Path::new(env!("CARGO_MANIFEST_DIR")).join("../testdata/host/trees");
@@ -61,9 +47,9 @@ fn captured_hosts_have_their_golden_plans() {
         let mut facts = probe_as(&Tree::new(tree.path()), scope);
         find_socket_owners(&Tree::new(tree.path()), &mut facts, &[6443]);
         let judged = plan(&facts, &wanted());
-        let json = serde_json::to_string_pretty(&judged).unwrap() + "\n";
-        golden(&format!("plans/{name}.json"), &json);
-        golden(&format!("plans/{name}.txt"), &render_table(&judged));
+        let json = serde_json::to_string_pretty(&judged).unwrap();
+        insta::assert_snapshot!(format!("{name}.json"), json);
+        insta::assert_snapshot!(format!("{name}.txt"), render_table(&judged));
         assert_eq!(judged, plan(&facts, &wanted()), "same facts, same plan");
     }
 }

@@ -1,26 +1,42 @@
-//! Helpers for the tests that compare the manual's pages with the source code.
+//! Helpers for the tests that compare generated files, such as the manual's pages, with the source code.
+//!
+//! These files have other readers, so they cannot be insta's snapshots. The same variable rewrites both:
+//! `INSTA_UPDATE=always`.
 
 use std::path::{Path, PathBuf};
 
 use crate::edge::fs;
 
-/// Checks that the page has `wanted` between the HTML comments `NAME: begin` and `NAME: end`. If `MUSTER_BLESS` is
-/// set, it writes `wanted` there instead.
-pub fn assert_section(page: &str, name: &str, wanted: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(page);
+fn in_repository(file: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(file)
+}
+
+/// Checks that this file of the repository has the text `wanted`, or rewrites it.
+#[track_caller]
+pub fn assert_file(file: &str, wanted: &str) {
+    let path = in_repository(file);
     let text = fs::read_text(&path).unwrap().unwrap_or_default();
+    if text == wanted {
+        return;
+    }
+
+    let first = text.lines().zip(wanted.lines()).find(|(old, new)| old != new);
+    assert!(
+        std::env::var_os("INSTA_UPDATE").is_some_and(|mode| mode == "always"),
+        "{file} is outdated: run the test with INSTA_UPDATE=always. First difference (old, new): {first:?}"
+    );
+    fs::write_volatile(&path, wanted.as_bytes(), 0o644).unwrap();
+}
+
+/// As [`assert_file`], for the part of a page between the HTML comments `NAME: begin` and `NAME: end`.
+#[track_caller]
+pub fn assert_section(page: &str, name: &str, wanted: &str) {
+    let file = format!("docs/{page}");
+    let text = fs::read_text(&in_repository(&file)).unwrap().unwrap_or_default();
     let open = format!("<!-- {name}: begin (generated) -->\n");
     let begin = text.find(&open).unwrap_or_else(|| panic!("{name} has no beginning")) + open.len();
     let end = text.find(&format!("<!-- {name}: end -->\n")).expect("the table's end");
-    if std::env::var_os("MUSTER_BLESS").is_some() {
-        let new = format!("{}{wanted}{}", &text[..begin], &text[end..]);
-        fs::write_volatile(&path, new.as_bytes(), 0o644).unwrap();
-        return;
-    }
-    assert!(
-        text[begin..end] == *wanted,
-        "{name} of docs/{page} is not generated; run the test with MUSTER_BLESS=1"
-    );
+    assert_file(&file, &[&text[..begin], wanted, &text[end..]].concat());
 }
 
 /// The source files of every crate of the agent, except the table of rules: tests search them for each rule's use.

@@ -157,6 +157,11 @@ pub fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
+/// Whether generated files are rewritten instead of compared. It is insta's variable, so that one switch covers all.
+pub fn is_updating() -> bool {
+    variable("INSTA_UPDATE").is_some_and(|mode| mode == "always")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

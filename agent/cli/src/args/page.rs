@@ -1,12 +1,10 @@
 //! Generates the list in `docs/commands.md` and `tests/commands.txt` from the command-line definition.
-//! `tests/scripts/check-docs` uses the latter to check the commands in the docs. The test here compares both
-//! files, and writes them with `MUSTER_BLESS=1`.
+//! `tests/scripts/check-docs` uses the latter to check the commands in the docs.
 
 use std::fmt::Write;
-use std::path::Path;
 
 use clap::{Arg, Command};
-use muster_sys::edge::fs;
+use muster_sys::manual;
 
 /// The Markdown table of commands for `docs/commands.md`.
 fn render_command_table() -> String {
@@ -64,14 +62,6 @@ fn collect<'a>(command: &'a Command, path: &str, into: &mut Vec<(String, &'a Com
 
 #[test]
 fn the_page_of_commands_is_what_the_program_takes() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    muster_sys::manual::assert_section("commands.md", "commands", &render_command_table());
-    let path = root.join("tests/commands.txt");
-    if std::env::var_os("MUSTER_BLESS").is_some() {
-        fs::write_volatile(&path, render_grammar().as_bytes(), 0o644).unwrap();
-    }
-    assert!(
-        fs::read_text(&path).unwrap() == Some(render_grammar()),
-        "tests/commands.txt is not generated; run with MUSTER_BLESS=1"
-    );
+    manual::assert_section("commands.md", "commands", &render_command_table());
+    manual::assert_file("tests/commands.txt", &render_grammar());
 }

@@ -534,8 +534,7 @@ fn everything_that_can_be_set_is_shown_with_its_origin() {
     let loaded =
         root.load(&[("MUSTER_NODE_NAME", "node2")], &flags).unwrap_or_else(|errors| panic!("{errors}"));
     let shown = table(&loaded.shown);
-    let golden = include_str!("../../../testdata/config/show.txt");
-    assert_eq!(shown, golden, "agent/testdata/config/show.txt differs; what is shown now:\n{shown}");
+    insta::assert_snapshot!("show", shown);
     assert_eq!(loaded.shown.len(), Key::ALL.len() + 1);
     let output = format!("{shown}{}{loaded:?}", serde_json::to_string(&loaded.shown).unwrap());
     assert!(!output.contains("canary"), "{output}");

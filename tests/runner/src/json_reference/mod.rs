@@ -57,10 +57,10 @@ fn the_page_describes_the_types() {
 
     let wanted = [before, BEGIN, &generate(&Sources::read(&tree.join("agent"))), END, after].concat();
 
-    if std::env::var_os("MUSTER_BLESS").is_some() {
+    if crate::options::is_updating() {
         fs::write(&path, wanted).unwrap();
     } else {
-        assert!(page == wanted, "docs/json.md is outdated; run this test with MUSTER_BLESS=1");
+        assert!(page == wanted, "docs/json.md is outdated; run this test with INSTA_UPDATE=always");
     }
 }
 

@@ -11,7 +11,7 @@ use super::packages::{install_by_apt, install_by_micromamba};
 use super::systems::{LAB, MUSTER, STAND_IN, run_script};
 use crate::job::{Job, UNOPTIMISED};
 use crate::machine::{command, has_program, search_path, wrap};
-use crate::options::variable;
+use crate::options::is_updating;
 
 const CEPH_GATEWAY: &str = "/usr/bin/radosgw";
 
@@ -26,9 +26,10 @@ pub fn store(job: &Job) -> Result<()> {
     // The SDKs have an environment of their own, because awscli and moto each choose a botocore.
     let sdks = ["--no-compile", "--upgrade", "--requirement", "tests/clouds/requirements.txt"];
     let python = prepare_python(job, "clouds-venv", &sdks)?;
-    let recordings = match variable("MUSTER_BLESS") {
-        Some(_) => job.run.tree.join("tests/clouds/recordings"),
-        None => job.run.logs.join("cloud-recordings"),
+    let recordings = if is_updating() {
+        job.run.tree.join("tests/clouds/recordings")
+    } else {
+        job.run.logs.join("cloud-recordings")
     };
     job.execute(Command::new(python).arg("tests/clouds/record").arg(&recordings))?;
 

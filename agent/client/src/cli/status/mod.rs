@@ -210,10 +210,6 @@ fn describe_stopped_agent(status: &Status, age_seconds: i64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
-    use muster_sys::edge::fs;
-
     use super::*;
 
     /// A node as `muster status` lists it: name, role and reported phase.
@@ -331,16 +327,8 @@ mod tests {
 
     #[test]
     fn the_first_line_answers_whether_the_cluster_is_well() {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../testdata/status.txt");
         let text: String = cases().iter().map(|(name, shown)| format!("=== {name}\n{shown}\n")).collect();
-        if std::env::var_os("MUSTER_BLESS").is_some() {
-            fs::write_volatile(&path, text.as_bytes(), 0o644).unwrap();
-        }
-        let kept = fs::read_text(&path).unwrap().unwrap_or_default();
-        assert!(
-            text == kept,
-            "testdata/status.txt has another text; run with MUSTER_BLESS=1 and read it:\n{text}"
-        );
+        insta::assert_snapshot!("status", text);
     }
 
     #[test]

@@ -1,7 +1,5 @@
 //! Generates the user-data in `cloud-init/`. Terraform adds two files to it: settings, and the scripts' variables.
 
-use std::path::Path;
-
 use muster_core::types::Secret;
 use zeroize::Zeroizing;
 
@@ -71,14 +69,6 @@ fn the_examples_are_what_the_command_writes() {
     ];
 
     for (name, example) in examples {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../cloud-init").join(name);
-        let text = example.render();
-        if std::env::var_os("MUSTER_BLESS").is_some() {
-            std::fs::write(&path, &*text).unwrap();
-        }
-        assert!(
-            std::fs::read_to_string(&path).unwrap() == *text,
-            "{name} is outdated: run with MUSTER_BLESS=1"
-        );
+        muster_sys::manual::assert_file(&format!("cloud-init/{name}"), &example.render());
     }
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use std::collections::BTreeMap;
 
+use insta::assert_snapshot;
 use muster_core::config::K3sSettings;
 use muster_core::types::CaHash;
 use serde_json::{Value, json};
@@ -50,14 +51,6 @@ fn peer() -> std::net::IpAddr {
     "10.77.0.2".parse().unwrap()
 }
 
-/// Compares with the golden file of that name, whole.
-#[track_caller]
-fn golden(name: &str, text: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../testdata/k3s").join(name);
-    let wanted = muster_sys::edge::fs::read_text(&path).unwrap().unwrap_or_default();
-    assert!(text == wanted, "{} differs; rendered:\n{text}", path.display());
-}
-
 fn server_with(extras: &[(&str, Value)]) -> Result<K3sSpec, SpecError> {
     let mut settings = settings();
     settings.server_config = extras.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect();
@@ -91,16 +84,16 @@ fn every_role_has_its_golden_configuration() {
         ),
     ];
     for (name, spec) in cases {
-        golden(name, &config_text(&spec.unwrap()));
+        assert_snapshot!(name, config_text(&spec.unwrap()));
     }
 }
 
 #[test]
 fn units_are_as_written_down() {
-    golden("k3s.service", &unit_text(K3sRole::Server, "", &paths()));
-    golden("k3s-agent.service", &unit_text(K3sRole::Agent, "", &paths()));
-    golden("openrc-k3s", &openrc_text(K3sRole::Server, "", &paths()));
-    golden("openrc-k3s-agent", &openrc_text(K3sRole::Agent, "", &paths()));
+    assert_snapshot!("k3s.service", unit_text(K3sRole::Server, "", &paths()));
+    assert_snapshot!("k3s-agent.service", unit_text(K3sRole::Agent, "", &paths()));
+    assert_snapshot!("openrc-k3s", openrc_text(K3sRole::Server, "", &paths()));
+    assert_snapshot!("openrc-k3s-agent", openrc_text(K3sRole::Agent, "", &paths()));
 }
 
 #[test]
