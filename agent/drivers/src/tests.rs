@@ -37,18 +37,6 @@ fn every_driver_has_stories() {
 }
 
 #[test]
-fn a_feature_gives_only_its_own_part_of_the_claim() {
-    for file in sources() {
-        let path = file.to_string_lossy();
-        let Some((_, inside)) = path.split_once("agent/policies/src/") else { continue };
-        let own = inside.split('/').next().unwrap().replace('_', "");
-        for named in std::fs::read_to_string(&file).unwrap().split("ClaimPart::").skip(1) {
-            assert!(named.to_lowercase().starts_with(&own), "{path}");
-        }
-    }
-}
-
-#[test]
 fn a_driver_imports_no_other_feature() {
     let list = super::list();
     for name in list.names() {

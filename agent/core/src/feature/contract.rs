@@ -25,6 +25,8 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
     /// The writes that its steps may make, from which its rows in `docs/footprint.md` are generated.
     const WRITES: &'static [Write] = &[];
     type Step: Step;
+    /// Its part of a claim, or `()`. A list of features with another feature's part here does not compile.
+    type Claim: ClaimPart;
 
     /// Carries its memory over from the previous tick. A restart of Muster loses that memory.
     fn recall(&mut self, _earlier: &Self, _seen: View<'_>) {}
@@ -44,7 +46,7 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
     // Its messages.
 
     /// Its part of this machine's claim.
-    fn claim(_seen: View<'_, Self>, _role: Role) -> Option<ClaimPart> {
+    fn claim(_seen: View<'_, Self>, _role: Role) -> Option<Self::Claim> {
         None
     }
 

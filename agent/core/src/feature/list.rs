@@ -4,6 +4,7 @@
 use std::any::Any;
 use std::fmt::Debug;
 
+use super::claim_part::ClaimPart;
 use super::contract::Feature;
 use super::influence::{Checkpoint, Condition, HealerPhase, Hold, Objection};
 use super::step::FeatureStep;
@@ -25,6 +26,12 @@ pub struct Features(Vec<Box<dyn AnyFeature>>);
 impl Features {
     /// Appends a feature about which nothing was read yet.
     pub fn with<F: Feature>(mut self) -> Self {
+        const {
+            if let Some(owner) = <F::Claim as ClaimPart>::OWNER {
+                // `==` is not available in constants.
+                assert!(owner.eq_ignore_ascii_case(F::NAME), "this part of the claim is another feature's");
+            }
+        }
         self.0.push(Box::<F>::default());
         self
     }

@@ -9,7 +9,7 @@ mod step;
 mod view;
 mod work;
 
-pub use claim_part::ClaimPart;
+pub use claim_part::{K3sUpgradePart, PasswordsPart, PodTestsPart, RebootsPart, RemovalsPart, TokenPart};
 pub use contract::Feature;
 pub use influence::{
     CATCH_UP_TIMEOUT, Checkpoint, Condition, HealerPhase, HealerSeen, Hold, Objection, PodResult,

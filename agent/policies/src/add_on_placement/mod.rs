@@ -112,6 +112,7 @@ impl Feature for AddOnPlacement {
     const NAME: &str = "add_on_placement";
     const WRITES: &[Write] = step::WRITES;
     type Step = PlacementStep;
+    type Claim = ();
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<PlacementStep> {
         let Some(cluster) = seen.own.cluster.as_deref().filter(|_| seen.manages_objects()) else {

@@ -33,6 +33,7 @@ impl Feature for AddOns {
     const NAME: &str = "add_ons";
     const WRITES: &[Write] = step::WRITES;
     type Step = AddOnStep;
+    type Claim = ();
 
     /// Ignores the `Situation`, because a budget that could block a drain must be removed whatever else is going on.
     fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<AddOnStep> {

@@ -18,10 +18,8 @@ use muster_core::config::{Engine, Settings};
 use muster_core::decide::UnitSeen;
 use muster_core::decide::heal::DrillTarget;
 use muster_core::decide::precedence::is_outranked;
-use muster_core::feature::{
-    Checkpoint, ClaimPart, Condition, Feature, Hold, Situation, View, WAITING_TICK, Work,
-};
-use muster_core::gossip::{Claim, Role};
+use muster_core::feature::{Checkpoint, Condition, Feature, Hold, Situation, View, WAITING_TICK, Work};
+use muster_core::gossip::{Claim, Role, TrafficClaim};
 use muster_core::ledger::Data;
 use muster_core::types::{Known, Phase, Rule, Why};
 pub use step::{AddressStep, Duty, Program};
@@ -35,6 +33,7 @@ const LEAVE_ELECTION: AddressStep = AddressStep::Hold { may: false };
 impl Feature for Address {
     const NAME: &str = "address";
     type Step = AddressStep;
+    type Claim = TrafficClaim;
 
     fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<AddressStep> {
         let election_step = choose_election_step(seen, settings);
@@ -62,8 +61,8 @@ impl Feature for Address {
         condition.address_holder = self.floating.and_then(|address| address.holder);
     }
 
-    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
-        Some(ClaimPart::Address(traffic::claim_traffic(seen)))
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<TrafficClaim> {
+        Some(traffic::claim_traffic(seen))
     }
 
     /// Delays the stop of a leaving agent until its external load balancer has dropped it.

@@ -70,6 +70,7 @@ impl Feature for AdminBinding {
     const NAME: &str = "admin_binding";
     const WRITES: &[Write] = WRITES;
     type Step = BindingStep;
+    type Claim = ();
 
     fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<BindingStep> {
         Work::of(find_step(seen, settings))

@@ -10,8 +10,8 @@ mod step;
 mod warnings;
 
 use muster_core::config::Settings;
-use muster_core::feature::{Checkpoint, ClaimPart, Condition, Feature, Hold, Situation, View, Work};
-use muster_core::gossip::Role;
+use muster_core::feature::{Checkpoint, Condition, Feature, Hold, Situation, View, Work};
+use muster_core::gossip::{BackupClaim, Role};
 use muster_core::status::Status;
 
 pub use facts::{BackupCauses, Backups, BackupsSeen, FailedAttempt, FinalBackupSeen};
@@ -22,6 +22,7 @@ pub use warnings::warn_not_stored;
 impl Feature for Backups {
     const NAME: &str = "backups";
     type Step = BackupStep;
+    type Claim = BackupClaim;
 
     fn recall(&mut self, earlier: &Self, seen: View<'_>) {
         self.serving_since = seen.core.serves().then(|| earlier.serving_since.unwrap_or(seen.now));
@@ -40,8 +41,8 @@ impl Feature for Backups {
         Work::of(steps)
     }
 
-    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
-        Some(ClaimPart::Backups(seen.own.local.as_ref()?.local_backups.clone()))
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<BackupClaim> {
+        Some(seen.own.local.as_ref()?.local_backups.clone())
     }
 
     fn show(seen: View<'_, Self>, status: &mut Status) {

@@ -21,6 +21,7 @@ pub struct Consents {
 impl Feature for Consents {
     const NAME: &str = "consent";
     type Step = GiveConsent;
+    type Claim = ();
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<GiveConsent> {
         let due = &seen.discovery.group.due_consent;

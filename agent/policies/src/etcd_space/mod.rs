@@ -13,7 +13,7 @@ use muster_core::config::Settings;
 use muster_core::decide::admission::Operation;
 use muster_core::decide::change::turn_waits::restarted_within;
 use muster_core::decide::heal::quorum::{restart_stops_api, voters};
-use muster_core::feature::{ClaimPart, Condition, Due, Feature, RequiredServers, Situation, View, Work};
+use muster_core::feature::{Condition, Due, Feature, RequiredServers, Situation, View, Work};
 use muster_core::gossip::{Claim, Defragmentation, Role};
 use muster_core::types::{Datastore, Instant, Rule, mebibytes};
 
@@ -56,13 +56,14 @@ pub struct EtcdSpace {
 impl Feature for EtcdSpace {
     const NAME: &str = "etcd_space";
     type Step = SpaceStep;
+    type Claim = Defragmentation;
 
     fn plan(seen: View<'_, Self>, _: &Settings, situation: Situation<'_>) -> Work<SpaceStep> {
         if situation.remains_server { Work::of(next_step(seen)) } else { Work::default() }
     }
 
-    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
-        claim_defragmentation(seen).map(ClaimPart::EtcdSpace)
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<Defragmentation> {
+        claim_defragmentation(seen)
     }
 
     fn report_condition(&self, condition: &mut Condition) {

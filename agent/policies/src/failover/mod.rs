@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use muster_core::config::Settings;
-use muster_core::feature::{ClaimPart, Feature, Situation, View, Work};
+use muster_core::feature::{Feature, Situation, View, Work};
 use muster_core::footprint::Write;
 use muster_core::gossip::{Claim, FailoverClaim, Peer, Role};
 use muster_core::status::Status;
@@ -74,6 +74,7 @@ impl Feature for Failover {
     const NAME: &str = "failover";
     const WRITES: &[Write] = step::WRITES;
     type Step = FailoverStep;
+    type Claim = FailoverClaim;
 
     fn recall(&mut self, earlier: &Self, seen: View<'_>) {
         self.renewals.clone_from(&earlier.renewals);
@@ -111,12 +112,12 @@ impl Feature for Failover {
         work
     }
 
-    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<FailoverClaim> {
         if !seen.record.is_member_server() || is_on(seen) != Some(true) {
             return None;
         }
         let unreachable = seen.own.unreachable.iter().copied().collect();
-        Some(ClaimPart::Failover(FailoverClaim { unreachable }))
+        Some(FailoverClaim { unreachable })
     }
 
     fn show(seen: View<'_, Self>, status: &mut Status) {

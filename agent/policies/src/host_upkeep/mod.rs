@@ -19,6 +19,7 @@ pub struct HostUpkeep {
 impl Feature for HostUpkeep {
     const NAME: &str = "host_upkeep";
     type Step = CorrectHost;
+    type Claim = ();
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<CorrectHost> {
         if !checks_for_drift(seen) {

@@ -15,8 +15,8 @@ use muster_core::decide::admission::Operation;
 use muster_core::decide::change::turn_waits::{wait_after_restart, wait_for_agent_slot, wait_for_operator};
 use muster_core::decide::heal::quorum::{restart_stops_api, voters};
 use muster_core::feature::{
-    CATCH_UP_TIMEOUT, Checkpoint, ClaimPart, Due, Feature, Hold, RequiredServers, Saved, Situation, View,
-    WAITING_TICK, Work,
+    CATCH_UP_TIMEOUT, Checkpoint, Due, Feature, Hold, K3sUpgradePart, RequiredServers, Saved, Situation,
+    View, WAITING_TICK, Work,
 };
 use muster_core::founding::Certificate;
 use muster_core::gossip::{Claim, Role};
@@ -54,6 +54,7 @@ pub struct K3sUpgrade {
 impl Feature for K3sUpgrade {
     const NAME: &str = "k3s_upgrade";
     type Step = FetchImages;
+    type Claim = K3sUpgradePart;
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<FetchImages> {
         Work::of(seen.own.due_image_fetch.clone())
@@ -70,8 +71,8 @@ impl Feature for K3sUpgrade {
         work
     }
 
-    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
-        Some(ClaimPart::K3sUpgrade {
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<K3sUpgradePart> {
+        Some(K3sUpgradePart {
             images: seen.own.images_release.clone(),
             etcd: etcd_claim(seen),
             old_cgroups: seen.own.has_old_cgroups,

@@ -119,6 +119,7 @@ impl Feature for Kubeconfigs {
     const NAME: &str = "kubeconfigs";
     const WRITES: &[Write] = WRITES;
     type Step = RecordStep;
+    type Claim = ();
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<RecordStep> {
         if !is_managed_here(seen) {

@@ -25,6 +25,7 @@ impl Feature for Leftovers {
     const NAME: &str = "leftovers";
     const WRITES: &[Write] = step::WRITES;
     type Step = Leftover;
+    type Claim = ();
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<Leftover> {
         if !seen.manages_objects() || seen.core.waits(Operation::Heal).is_some() {

@@ -52,6 +52,7 @@ impl Feature for LocalVolumes {
     const NAME: &str = "local_volumes";
     const WRITES: &[Write] = step::WRITES;
     type Step = VolumeStep;
+    type Claim = ();
 
     fn plan(seen: View<'_, Self>, settings: &Settings, situation: Situation<'_>) -> Work<VolumeStep> {
         let is_healing_on = settings.healing.mode != HealingMode::Off;

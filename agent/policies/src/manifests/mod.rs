@@ -71,6 +71,7 @@ impl Step for NoStep {
 impl Feature for Manifests {
     const NAME: &str = "manifests";
     type Step = NoStep;
+    type Claim = ();
 
     fn show(seen: View<'_, Self>, status: &mut Status) {
         const MOST_REPORTED: usize = 7;

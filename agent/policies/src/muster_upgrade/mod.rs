@@ -14,7 +14,7 @@ use muster_core::decide::admission::Operation;
 use muster_core::decide::change::turn_waits::wait_for_agent_slot;
 use muster_core::decide::shared_settings;
 use muster_core::feature::{
-    CATCH_UP_TIMEOUT, Checkpoint, ClaimPart, Due, Feature, Hold, RequiredServers, View, WAITING_TICK, Work,
+    CATCH_UP_TIMEOUT, Checkpoint, Due, Feature, Hold, RequiredServers, View, WAITING_TICK, Work,
 };
 use muster_core::gossip::{Claim, Role};
 use muster_core::status::Status;
@@ -37,18 +37,19 @@ pub struct MusterUpgrade {
 impl Feature for MusterUpgrade {
     const NAME: &str = "muster_upgrade";
     type Step = MusterStep;
+    type Claim = MusterProgress;
 
     fn plan_while_serving(seen: View<'_, Self>, role: Role) -> Work<MusterStep> {
         plan_fetch(seen, role)
     }
 
-    fn claim(seen: View<'_, Self>, role: Role) -> Option<ClaimPart> {
+    fn claim(seen: View<'_, Self>, role: Role) -> Option<MusterProgress> {
         let mut own = seen.own.progress.clone()?;
         // An agent leaves the checksums out, because servers keep the claims of thousands of agents.
         if role != Role::Server {
             own.release.sums.clear();
         }
-        Some(ClaimPart::MusterUpgrade(own))
+        Some(own)
     }
 
     fn show(seen: View<'_, Self>, status: &mut Status) {

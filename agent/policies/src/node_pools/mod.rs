@@ -73,6 +73,7 @@ impl Feature for NodePools {
     const NAME: &str = "node_pools";
     const WRITES: &[Write] = WRITES;
     type Step = UpdateNodes;
+    type Claim = ();
 
     fn recall(&mut self, earlier: &Self, seen: View<'_>) {
         self.differs_since =

@@ -24,6 +24,7 @@ impl Feature for NodeProtection {
     const NAME: &str = "node_protection";
     const WRITES: &[Write] = step::WRITES;
     type Step = Protect;
+    type Claim = ();
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<Protect> {
         let is_due = keeps_policy(seen) && seen.own.is_policy_unconfirmed;

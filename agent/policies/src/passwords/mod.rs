@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 
 use muster_core::decide::admission::Operation;
 use muster_core::decide::change::turn_waits::wait_after_restart;
-use muster_core::feature::{ClaimPart, Condition, Due, Feature, RequiredServers, View, Work};
+use muster_core::feature::{Condition, Due, Feature, PasswordsPart, RequiredServers, View, Work};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
 use muster_core::types::{Known, PlannedOperation, QueueEntry, QueueState, Rule, Why};
@@ -36,16 +36,17 @@ pub struct Passwords {
 impl Feature for Passwords {
     const NAME: &str = "passwords";
     type Step = PasswordStep;
+    type Claim = PasswordsPart;
 
     fn plan_while_serving(seen: View<'_, Self>, _: Role) -> Work<PasswordStep> {
         plan_etcd_step(seen).unwrap_or_default()
     }
 
-    fn claim(seen: View<'_, Self>, role: Role) -> Option<ClaimPart> {
+    fn claim(seen: View<'_, Self>, role: Role) -> Option<PasswordsPart> {
         if role != Role::Server {
             return None;
         }
-        seen.own.ids.as_ref()?.running.clone().map(ClaimPart::Passwords)
+        seen.own.ids.as_ref()?.running.clone().map(PasswordsPart)
     }
 
     fn report_condition(&self, condition: &mut Condition) {

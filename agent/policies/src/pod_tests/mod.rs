@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use muster_core::config::Settings;
-use muster_core::feature::{ClaimPart, Condition, Feature, PodResult, Situation, View, Work};
+use muster_core::feature::{Condition, Feature, PodResult, PodTestsPart, Situation, View, Work};
 use muster_core::footprint::Write;
 use muster_core::gossip::{Claim, PodTestClaim, Role};
 use muster_core::ledger::Data;
@@ -52,6 +52,7 @@ impl Feature for PodTests {
     const NAME: &str = "pod_tests";
     const WRITES: &[Write] = step::WRITES;
     type Step = Assignment;
+    type Claim = PodTestsPart;
 
     fn recall(&mut self, earlier: &Self, seen: View<'_>) {
         self.tracker = earlier.tracker.clone();
@@ -71,10 +72,10 @@ impl Feature for PodTests {
         Work::default().with_reasons(report_tests(seen))
     }
 
-    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<PodTestsPart> {
         let status = &seen.own.test;
         let network = status.network.fault.as_ref().map(|fault| fault.claim.clone());
-        Some(ClaimPart::PodTests { test: status.request.clone(), network })
+        Some(PodTestsPart { test: status.request.clone(), network })
     }
 
     fn report_condition(&self, condition: &mut Condition) {

@@ -22,6 +22,7 @@ pub struct Pruning {
 impl Feature for Pruning {
     const NAME: &str = "pruning";
     type Step = PruneStep;
+    type Claim = ();
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<PruneStep> {
         let is_due = seen.own.has_unused_binaries && manages_binaries(seen);

@@ -23,7 +23,7 @@ use muster_core::decide::change::turn_waits::{advise_manual_reboot, wait_for_mis
 use muster_core::decide::heal::quorum::voters;
 use muster_core::decide::heal::{Advice, NodeSeen, Order, Remedy};
 use muster_core::feature::{
-    ClaimPart, Condition, Due, Feature, HealerPhase, HealerSeen, RequiredServers, Situation, View, Work,
+    Condition, Due, Feature, HealerPhase, HealerSeen, RebootsPart, RequiredServers, Situation, View, Work,
 };
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
@@ -70,6 +70,7 @@ pub struct Reboots {
 impl Feature for Reboots {
     const NAME: &str = "reboots";
     type Step = Reboot;
+    type Claim = RebootsPart;
 
     fn recall(&mut self, earlier: &Self, seen: View<'_>) {
         self.order = earlier.order.next(&seen.core.order(), seen.now);
@@ -81,11 +82,8 @@ impl Feature for Reboots {
         Work::default().with_reasons(Turn::find(seen).and_then(|turn| turn.raise_alarm()))
     }
 
-    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
-        Some(ClaimPart::Reboots {
-            asks: asks_for_reboot(seen),
-            is_forced: seen.own.is_needed && seen.own.is_forced,
-        })
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<RebootsPart> {
+        Some(RebootsPart { asks: asks_for_reboot(seen), is_forced: seen.own.is_needed && seen.own.is_forced })
     }
 
     fn issue_receipts(seen: View<'_, Self>, _: &[&Why]) -> Vec<Receipt> {

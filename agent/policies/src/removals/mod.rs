@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 
 use muster_core::config::Settings;
-use muster_core::feature::{ClaimPart, Declaration, Feature, Guard, Retry, Situation, Step, View, Work};
+use muster_core::feature::{Declaration, Feature, Guard, RemovalsPart, Retry, Situation, Step, View, Work};
 use muster_core::footprint::Verb::{Create, Patch};
 use muster_core::footprint::{Purpose, Write, whole};
 use muster_core::gossip::Role;
@@ -73,6 +73,7 @@ impl Feature for RemovedMachines {
     const NAME: &str = "removals";
     const WRITES: &[Write] = WRITES;
     type Step = RemovalStep;
+    type Claim = RemovalsPart;
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<RemovalStep> {
         let Some(in_config_map) = &seen.own.in_config_map else { return Work::default() };
@@ -90,8 +91,8 @@ impl Feature for RemovedMachines {
         Work::default()
     }
 
-    fn claim(seen: View<'_, Self>, role: Role) -> Option<ClaimPart> {
-        (role == Role::Server).then(|| ClaimPart::Removals(list_announced(seen)))
+    fn claim(seen: View<'_, Self>, role: Role) -> Option<RemovalsPart> {
+        (role == Role::Server).then(|| RemovalsPart(list_announced(seen)))
     }
 
     fn show(seen: View<'_, Self>, status: &mut Status) {

@@ -11,8 +11,8 @@ mod step;
 mod urgent_restart;
 
 use muster_core::config::Settings;
-use muster_core::config::revisions::{Progress, Stage, Stamp};
-use muster_core::feature::{ClaimPart, Condition, Feature, RevisionSeen, Situation, View, Work};
+use muster_core::config::revisions::{Progress, RevisionClaim, Stage, Stamp};
+use muster_core::feature::{Condition, Feature, RevisionSeen, Situation, View, Work};
 use muster_core::gossip::Role;
 use muster_core::types::{Known, PlannedOperation, QueueEntry, QueueState};
 
@@ -29,6 +29,7 @@ pub struct ClusterSettings {
 impl Feature for ClusterSettings {
     const NAME: &str = "revisions";
     type Step = RevisionStep;
+    type Claim = RevisionClaim;
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<RevisionStep> {
         let Some(local_copy) = &seen.own.revision.claim else { return Work::default() };
@@ -42,8 +43,8 @@ impl Feature for ClusterSettings {
         Work::of(is_blank.then_some(RevisionStep::RemoveFiles))
     }
 
-    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
-        Some(ClaimPart::Revisions(Box::new(seen.own.revision.claim.clone()?)))
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<RevisionClaim> {
+        seen.own.revision.claim.clone()
     }
 
     /// Reports a running rollout to the queue of operations. A waiting one is known only to the operator's command.

@@ -17,7 +17,7 @@ use muster_core::decide::admission::Operation;
 use muster_core::decide::change::turn_waits::wait_after_restart;
 use muster_core::decide::heal::quorum::{has_member, has_vote, restart_stops_api, voters};
 use muster_core::decide::track_since;
-use muster_core::feature::{ClaimPart, Due, Feature, RequiredServers, Situation, View, Work};
+use muster_core::feature::{Due, Feature, RequiredServers, Situation, View, Work};
 use muster_core::gossip::{KeysClaim, Role};
 use muster_core::types::{
     Hazard, Instant, KeyState, KeyStep, Known, Phase, PlannedOperation, QueueEntry, QueueState, Rule, Why,
@@ -57,6 +57,7 @@ pub struct KeysSince {
 impl Feature for SecretsKey {
     const NAME: &str = "secrets_key";
     type Step = KeysStep;
+    type Claim = KeysClaim;
 
     fn recall(&mut self, earlier: &Self, seen: View<'_>) {
         let seen = seen.with(&*self);
@@ -74,8 +75,8 @@ impl Feature for SecretsKey {
         Work::of(first_key_request(seen).map(KeysStep::Drive))
     }
 
-    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
-        keys_claim(seen).map(ClaimPart::SecretsKey)
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<KeysClaim> {
+        keys_claim(seen)
     }
 
     fn find_due(seen: View<'_, Self>, role: Role) -> Option<Due<KeysStep>> {

@@ -87,6 +87,7 @@ impl StaleCopies {
 impl Feature for StaleCopies {
     const NAME: &str = "stale_copies";
     type Step = StaleCopy;
+    type Claim = ();
 
     fn plan_while_serving(seen: View<'_, Self>, _: Role) -> Work<StaleCopy> {
         Work::of(seen.own.list_due())

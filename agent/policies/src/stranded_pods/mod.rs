@@ -26,6 +26,7 @@ pub struct StrandedPods {
 impl Feature for StrandedPods {
     const NAME: &str = "stranded_pods";
     type Step = RestartPods;
+    type Claim = ();
 
     fn plan_while_serving(seen: View<'_, Self>, _: Role) -> Work<RestartPods> {
         let is_due = !seen.own.addresses.is_empty();

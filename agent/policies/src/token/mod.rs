@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use muster_core::config::{NextToken, Settings, Stage};
 use muster_core::decide::{is_server, is_token_used_by_most_servers};
-use muster_core::feature::{ClaimPart, Condition, Feature, Situation, View, Work};
+use muster_core::feature::{Condition, Feature, Situation, TokenPart, View, Work};
 use muster_core::footprint::Write;
 use muster_core::gossip::{Claim, MAX_GOSSIPING_SPARES, Role, TokenClaim};
 use muster_core::identity::successor;
@@ -50,15 +50,16 @@ impl Feature for Token {
     const NAME: &str = "token";
     const WRITES: &[Write] = step::WRITES;
     type Step = TokenStep;
+    type Claim = TokenPart;
 
     fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<TokenStep> {
         let mark_nodes = workers::plan_marks(seen, settings).map(TokenStep::MarkNodes);
         Work::of(next_step(seen, settings).into_iter().chain(mark_nodes))
     }
 
-    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<TokenPart> {
         let TokenClaim { uses, knows, worker, .. } = seen.own.claim.clone();
-        Some(ClaimPart::Token { uses, knows, is_worker: worker })
+        Some(TokenPart { uses, knows, is_worker: worker })
     }
 
     fn report_condition(&self, condition: &mut Condition) {

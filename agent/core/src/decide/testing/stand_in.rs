@@ -35,6 +35,7 @@ impl StandIn {
 impl Feature for StandIn {
     const NAME: &str = "stand_in";
     type Step = Declared;
+    type Claim = ();
 
     fn find_due(seen: View<'_, Self>, _: Role) -> Option<Due<Declared>> {
         Some(Due {

@@ -23,6 +23,7 @@ pub enum Chore {
 impl Feature for Bystander {
     const NAME: &str = "bystander";
     type Step = Chore;
+    type Claim = ();
 
     fn plan(_: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<Chore> {
         Work::of([Chore::Early])
