@@ -1,5 +1,6 @@
 //! The drivers, which do the I/O of Muster's features. Each module reads the facts for, and performs the steps of,
-//! the pure feature with the same name in `muster-policies`. No driver imports another.
+//! the pure feature with the same name in `muster-policies`. A driver's parts are private to its module, except
+//! what the command line needs. Its type `Feature` decides which facts and steps it gets, and it can reach no others.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_types))]
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]

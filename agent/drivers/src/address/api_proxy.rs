@@ -27,21 +27,21 @@ const MAX_ANSWER_BYTES: usize = 1_024;
 pub const API_PORT: u16 = 6443;
 
 #[derive(Clone)]
-pub(crate) struct HealthChecker {
+pub(super) struct HealthChecker {
     /// This machine's address and clients.
-    pub(crate) reader: Reader,
+    pub(super) reader: Reader,
     /// How a balancer learns of the servers. `None` on a server.
-    pub(crate) server_list: Option<ServerListClient>,
+    pub(super) server_list: Option<ServerListClient>,
     /// The port at which Muster answers `/ready` on each server.
-    pub(crate) gossip_port: u16,
-    pub(crate) gossiped_servers: watch::Receiver<BTreeSet<IpAddr>>,
+    pub(super) gossip_port: u16,
+    pub(super) gossiped_servers: watch::Receiver<BTreeSet<IpAddr>>,
 }
 
 /// The proxy, or why it could not listen. `None` once it has been taken away.
 type Listening = Mutex<Option<Result<Proxy, String>>>;
 
 /// Proxies connections and checks the servers, until it is dropped.
-pub(crate) struct ApiProxy {
+pub(super) struct ApiProxy {
     _checks: Task,
     listening: Arc<Listening>,
 }
@@ -49,7 +49,7 @@ pub(crate) struct ApiProxy {
 impl ApiProxy {
     /// Starts the proxy. Call it before this machine has the address: otherwise k3s, which listens on every address,
     /// would accept clients directly, and nothing would disconnect them when the address moves.
-    pub(crate) fn begin(checker: HealthChecker, address: IpAddr) -> Self {
+    pub(super) fn begin(checker: HealthChecker, address: IpAddr) -> Self {
         let pool = Arc::new(Pool::default());
         checker.update_pool(&pool);
         if checker.server_list.is_none() {
@@ -66,12 +66,12 @@ impl ApiProxy {
     }
 
     /// Why the proxy could not listen, if it failed.
-    pub(crate) fn failure(&self) -> Option<String> {
+    pub(super) fn failure(&self) -> Option<String> {
         lock(&self.listening).as_ref()?.as_ref().err().cloned()
     }
 
     /// Stops the checks, and returns the proxy for its end. `None` if it never listened.
-    pub(crate) fn into_proxy(self) -> Option<Proxy> {
+    pub(super) fn into_proxy(self) -> Option<Proxy> {
         lock(&self.listening).take()?.ok()
     }
 }
@@ -92,7 +92,7 @@ impl HealthChecker {
         }
     }
 
-    pub(crate) fn servers(&self) -> BTreeSet<IpAddr> {
+    pub(super) fn servers(&self) -> BTreeSet<IpAddr> {
         let gossiped = self.gossiped_servers.borrow().clone();
         match &self.server_list {
             Some(server_list) => server_list.servers(gossiped),
@@ -136,7 +136,7 @@ impl HealthChecker {
         }
     }
 
-    pub(crate) async fn is_api_ready(&self, endpoint: SocketAddr) -> bool {
+    pub(super) async fn is_api_ready(&self, endpoint: SocketAddr) -> bool {
         let Reader { http, paths, .. } = &self.reader;
         if self.server_list.is_some() {
             // A balancer has no client certificate, so a 401 or 403 also shows that the API works.

@@ -30,7 +30,7 @@ use muster_daemon::engine::client::Reader;
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(1_500);
 const TASK_END_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) struct Floating {
+pub(super) struct Floating {
     address: Option<IpAddr>,
     mailbox: Mailbox,
     contacts: watch::Sender<Contacts>,
@@ -61,7 +61,7 @@ enum LocalProxy {
 }
 
 impl Floating {
-    pub(crate) fn new(
+    pub(super) fn new(
         settings: &Settings,
         init: &Arc<dyn Init>,
         endpoint: Arc<ServerListEndpoint>,
@@ -89,19 +89,19 @@ impl Floating {
         }
     }
 
-    pub(crate) fn servers(&self) -> BTreeSet<IpAddr> {
+    pub(super) fn servers(&self) -> BTreeSet<IpAddr> {
         self.servers.borrow().clone()
     }
 
     /// Updates the cluster's servers. An empty set keeps the previous ones.
-    pub(crate) fn set_servers(&self, servers: BTreeSet<IpAddr>) {
+    pub(super) fn set_servers(&self, servers: BTreeSet<IpAddr>) {
         if !servers.is_empty() {
             self.servers.send_replace(servers);
         }
     }
 
     /// Whether this machine takes part in the election, or proxies at its own address.
-    pub(crate) fn is_active(&self) -> bool {
+    pub(super) fn is_active(&self) -> bool {
         let takes_part = self.is_running() && self.inputs.borrow().ending.is_none();
         let only_proxies = self.address.is_none() && self.local_proxy.is_some();
         takes_part || self.has_leftover || only_proxies
@@ -138,7 +138,7 @@ impl Floating {
     }
 
     /// Starts the election task and a balancer's local proxy, or stops both and releases the address.
-    pub(crate) fn set_running(&mut self, should_run: bool, reader: &Reader, is_balancer: bool) {
+    pub(super) fn set_running(&mut self, should_run: bool, reader: &Reader, is_balancer: bool) {
         let checker = HealthChecker {
             reader: reader.clone(),
             server_list: is_balancer.then(|| self.server_list.clone()),
@@ -193,7 +193,7 @@ impl Floating {
 
     /// Offers the address to the other machines before k3s or Muster stops. It stays here if none of them is as
     /// suitable.
-    pub(crate) async fn prepare_for_k3s_stop(&self) {
+    pub(super) async fn prepare_for_k3s_stop(&self) {
         self.inputs.send_modify(|inputs| {
             if let Some(fitness) = &mut inputs.conditions.fitness {
                 fitness.is_staying = false;
@@ -214,7 +214,7 @@ impl Floating {
     }
 
     /// Ends the task. An address that no other machine takes stays on the interface, if it is of use without Muster.
-    pub(crate) async fn shut_down(&mut self, is_rebooting: bool) {
+    pub(super) async fn shut_down(&mut self, is_rebooting: bool) {
         let ending = match &self.local_proxy {
             // On a balancer, only Keepalived and HAProxy can serve the address without Muster.
             Some(_) if self.engine == Engine::HaproxyKeepalived => Ending::Keep,
@@ -235,7 +235,7 @@ impl Floating {
         }
     }
 
-    pub(crate) fn find_fault(&self) -> Option<Why> {
+    pub(super) fn find_fault(&self) -> Option<Why> {
         let proxy_fault = match &self.local_proxy {
             Some(LocalProxy::Muster(proxy)) => proxy.failure().map(|cause| {
                 let next = "stop the process that has the port: ss -ltnp 'sport = :6443'";

@@ -13,14 +13,14 @@ use muster_sys::edge::net::netif::{self, Address};
 const CHECK_INTERVAL: Duration = Duration::from_secs(8);
 
 #[derive(Default)]
-pub(crate) struct NetworkCheck {
+pub(super) struct NetworkCheck {
     next_check_at: Instant,
     fault: Option<Why>,
 }
 
 impl NetworkCheck {
     /// Repeats the check if it is due, and returns the latest check's warning.
-    pub(crate) fn check_if_due(&mut self, now: Instant, settings: &Settings, node: IpAddr) -> Option<&Why> {
+    pub(super) fn check_if_due(&mut self, now: Instant, settings: &Settings, node: IpAddr) -> Option<&Why> {
         let floating = settings.floating_address?;
         // An operator who lists the address in `api.addresses` confirms that it is routed here. The first entry is
         // skipped, because it is always the floating address.

@@ -93,7 +93,7 @@ fn elsewhere_file(run_dir: &Path) -> PathBuf {
 
 /// Records whether Muster's election gives the floating address to another machine. Keepalived's health check then
 /// fails on this machine, so that Keepalived follows the election.
-pub(crate) fn set_address_elsewhere(run_dir: &Path, is_elsewhere: bool) {
+pub(super) fn set_address_elsewhere(run_dir: &Path, is_elsewhere: bool) {
     let text = if is_elsewhere { clock::since_boot().as_secs().to_string() } else { String::new() };
     if fs::known_text(&elsewhere_file(run_dir)).assume_absent("it is written again").as_ref() != Some(&text)
         && let Err(error) = fs::write_volatile(&elsewhere_file(run_dir), text.as_bytes(), 0o644)
@@ -110,14 +110,14 @@ pub fn is_elsewhere(run_dir: &Path) -> bool {
 }
 
 /// Maintains the programs' files until it is dropped. The programs keep running.
-pub(crate) struct Programs {
+pub(super) struct Programs {
     fault: Arc<Mutex<Option<Why>>>,
     _task: Task,
 }
 
 impl Programs {
     /// `floating` is the address that Keepalived gives to one of the balancers.
-    pub(crate) fn begin(
+    pub(super) fn begin(
         checker: HealthChecker,
         server_list: ServerListClient,
         floating: Option<IpAddr>,
@@ -139,7 +139,7 @@ impl Programs {
         Self { fault, _task: task }
     }
 
-    pub(crate) fn fault(&self) -> Arc<Mutex<Option<Why>>> {
+    pub(super) fn fault(&self) -> Arc<Mutex<Option<Why>>> {
         Arc::clone(&self.fault)
     }
 }

@@ -51,15 +51,15 @@ fn signing_context(challenge: &str, request_target: &str) -> String {
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct ApiMachines {
+pub(super) struct ApiMachines {
     #[serde(default)]
-    pub(crate) servers: BTreeSet<IpAddr>,
+    pub(super) servers: BTreeSet<IpAddr>,
     #[serde(default)]
-    pub(crate) balancers: BTreeSet<IpAddr>,
+    pub(super) balancers: BTreeSet<IpAddr>,
 }
 
 /// Answers balancers, while this server serves.
-pub(crate) struct ServerListEndpoint {
+pub(super) struct ServerListEndpoint {
     cluster: String,
     key: ProofKey,
     /// None on a machine with a worker token: it is never a server.
@@ -69,7 +69,7 @@ pub(crate) struct ServerListEndpoint {
 }
 
 impl ServerListEndpoint {
-    pub(crate) fn new(settings: &Settings) -> Self {
+    pub(super) fn new(settings: &Settings) -> Self {
         let pair = settings
             .cluster_keys()
             .and_then(|keys| Ed25519KeyPair::from_seed_unchecked(keys.directory.expose()).ok());
@@ -83,12 +83,12 @@ impl ServerListEndpoint {
     }
 
     /// Sets the known machines; `None` unless this machine is a working server.
-    pub(crate) fn set(&self, machines: Option<ApiMachines>) {
+    pub(super) fn set(&self, machines: Option<ApiMachines>) {
         *lock(&self.machines) = machines;
     }
 
     /// Answers a balancer; `None` for any other request.
-    pub(crate) fn answer<T>(&self, request: &Request<T>) -> Option<Response<Body>> {
+    pub(super) fn answer<T>(&self, request: &Request<T>) -> Option<Response<Body>> {
         if request.uri().path() != PATH {
             return None;
         }
@@ -115,7 +115,7 @@ impl ServerListEndpoint {
 
 /// Asks the servers, on a balancer.
 #[derive(Clone)]
-pub(crate) struct ServerListClient {
+pub(super) struct ServerListClient {
     http: Arc<Http>,
     cluster: String,
     key: ProofKey,
@@ -129,7 +129,7 @@ pub(crate) struct ServerListClient {
 }
 
 impl ServerListClient {
-    pub(crate) fn new(settings: &Settings, http: &Arc<Http>, signer: Arc<Signer>) -> Self {
+    pub(super) fn new(settings: &Settings, http: &Arc<Http>, signer: Arc<Signer>) -> Self {
         let keys = settings.worker_keys();
         Self {
             http: Arc::clone(http),
@@ -143,7 +143,7 @@ impl ServerListClient {
     }
 
     /// The servers from the last reply. The `gossiped_servers` are added if that reply is old or missing.
-    pub(crate) fn servers(&self, gossiped_servers: BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
+    pub(super) fn servers(&self, gossiped_servers: BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
         match &*lock(&self.last_list) {
             Some((at, listed)) if clock::now() - *at < LIST_LIFETIME => listed.servers.clone(),
             Some((_, listed)) => gossiped_servers.union(&listed.servers).copied().collect(),
@@ -151,12 +151,12 @@ impl ServerListClient {
         }
     }
 
-    pub(crate) fn balancers(&self) -> BTreeSet<IpAddr> {
+    pub(super) fn balancers(&self) -> BTreeSet<IpAddr> {
         lock(&self.last_list).as_ref().map(|(_, listed)| listed.balancers.clone()).unwrap_or_default()
     }
 
     /// Asks for the servers unless the list is fresh.
-    pub(crate) async fn refresh(&self, servers: &BTreeSet<IpAddr>) {
+    pub(super) async fn refresh(&self, servers: &BTreeSet<IpAddr>) {
         let is_fresh = |at: Instant| clock::now() - at < REFRESH_INTERVAL;
         if lock(&self.last_list).as_ref().is_some_and(|(at, _)| is_fresh(*at)) {
             return;

@@ -13,7 +13,7 @@ const OPEN_INTERVAL: Duration = Duration::from_secs(5);
 const CLOSED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks whether a web port is open at every address of this machine, and so at the floating one.
-pub(crate) struct WebPortCheck {
+pub(super) struct WebPortCheck {
     address: IpAddr,
     history: PortHistory,
 }

@@ -23,7 +23,7 @@ const REFRESH_GRACE: Duration = Duration::from_secs(3_600);
 
 /// The cluster's settings with this server's files imported, if an import is due: right after this server has
 /// created the cluster, or when the servers agree on files that differ from the last import.
-pub(crate) fn build_import_if_due(
+pub(super) fn build_import_if_due(
     seen: View<'_>,
     keeper: &RevisionKeeper,
     loaded: &Loaded,
@@ -51,7 +51,7 @@ pub(crate) fn build_import_if_due(
 
 /// The keys that a local file sets in vain, because the cluster's settings override them. Only a file written after
 /// the cluster's value last changed counts, because an older file is merely out of date.
-pub(crate) fn list_ignored_keys(paths: &Paths, loaded: &Loaded, stored: &Revisions) -> Vec<String> {
+pub(super) fn list_ignored_keys(paths: &Paths, loaded: &Loaded, stored: &Revisions) -> Vec<String> {
     let mut keys = Vec::new();
     for line in &loaded.overridden {
         // `seeds` is exempt, because a new machine needs that line to find the cluster in the first place.
@@ -77,7 +77,7 @@ fn last_changed_unix(stored: &Revisions, key: &str) -> Option<i64> {
 }
 
 /// Warns of a line that the imported settings override, in a worker's file that was written after the last import.
-pub(crate) fn report_ignored_line(paths: &Paths, loaded: &Loaded) -> Option<Why> {
+pub(super) fn report_ignored_line(paths: &Paths, loaded: &Loaded) -> Option<Why> {
     let at_unix = loaded.sources.imported.as_ref()?.at_unix;
     let line = loaded.overridden.iter().find(|line| {
         let affects_workers = line.key != "servers" && is_for_workers(&line.key, std::iter::empty());
@@ -94,7 +94,7 @@ pub(crate) fn report_ignored_line(paths: &Paths, loaded: &Loaded) -> Option<Why>
 }
 
 /// Warns if a server or spare keeps running with another value of a cluster-wide key than the cluster has.
-pub(crate) fn report_differing_key(loaded: &Loaded, running_for: Duration) -> Option<Why> {
+pub(super) fn report_differing_key(loaded: &Loaded, running_for: Duration) -> Option<Why> {
     if running_for < REFRESH_GRACE {
         return None;
     }

@@ -81,7 +81,7 @@ struct Offer {
 }
 
 /// Answers machines that ask for the new token.
-pub(crate) struct Handover {
+pub(super) struct Handover {
     cluster: String,
     signer: Arc<Signer>,
     challenges: Challenges,
@@ -89,7 +89,7 @@ pub(crate) struct Handover {
 }
 
 impl Handover {
-    pub(crate) fn new(cluster: &str, signer: &Arc<Signer>) -> Self {
+    pub(super) fn new(cluster: &str, signer: &Arc<Signer>) -> Self {
         Self {
             cluster: cluster.to_owned(),
             signer: Arc::clone(signer),
@@ -99,16 +99,16 @@ impl Handover {
     }
 
     /// Offers this token from now on, only to its members, and the worker token only to `workers`.
-    pub(crate) fn offer(&self, next: NextToken, workers: BTreeSet<NodeId>) {
+    pub(super) fn offer(&self, next: NextToken, workers: BTreeSet<NodeId>) {
         *lock(&self.offer) = Some(Arc::new(Offer { next, workers }));
     }
 
-    pub(crate) fn withdraw_offer(&self) {
+    pub(super) fn withdraw_offer(&self) {
         *lock(&self.offer) = None;
     }
 
     /// Answers a request for the token; `None` for any other request.
-    pub(crate) fn answer<T>(&self, request: &Request<T>) -> Option<Response<Body>> {
+    pub(super) fn answer<T>(&self, request: &Request<T>) -> Option<Response<Body>> {
         if request.uri().path() != PATH {
             return None;
         }
@@ -150,17 +150,17 @@ impl Handover {
 }
 
 #[derive(Clone)]
-pub(crate) struct TokenClient {
-    pub(crate) http: Arc<Http>,
-    pub(crate) cluster: String,
-    pub(crate) signer: Arc<Signer>,
+pub(super) struct TokenClient {
+    pub(super) http: Arc<Http>,
+    pub(super) cluster: String,
+    pub(super) signer: Arc<Signer>,
     /// The machines whose replies are accepted.
-    pub(crate) trusted: BTreeSet<NodeId>,
+    pub(super) trusted: BTreeSet<NodeId>,
 }
 
 impl TokenClient {
     /// Asks the machine at an address. No error contains a secret.
-    pub(crate) async fn ask<T>(&self, at: SocketAddr, parse: fn(&[u8]) -> Option<T>) -> anyhow::Result<T> {
+    pub(super) async fn ask<T>(&self, at: SocketAddr, parse: fn(&[u8]) -> Option<T>) -> anyhow::Result<T> {
         let private_key = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new());
         let private_key = private_key.ok().context("no random bytes")?;
         let public_key = private_key.compute_public_key().ok().context("no key could be made")?;
