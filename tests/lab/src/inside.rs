@@ -71,6 +71,17 @@ impl Host {
         Ok(self.exits_with(&[3, 4], &format!("muster health {option}"))?.stdout)
     }
 
+    /// Requires that a command does not print this text. Unlike `! COMMAND | grep`, it fails if the command does.
+    /// The exit codes 3 and 4 are answers, because Muster reports with them that it waits.
+    ///
+    /// # Errors
+    /// The text is there, or the command fails.
+    pub fn does_not_say(&self, line: &str, text: &str) -> Result<()> {
+        let said = self.exits_with(&[0, 3, 4], line)?.stdout;
+        ensure!(!said.contains(text), "in {}: `{line}` says `{text}`: {said}", self.name);
+        Ok(())
+    }
+
     /// Runs a shell line in the host and requires one of these exit codes.
     ///
     /// # Errors

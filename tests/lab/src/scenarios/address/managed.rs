@@ -108,7 +108,7 @@ fn survive_switch(ctx: &mut Context) -> Result<()> {
     site.expect_rest(ctx)?;
 
     let said =
-        site.lab.hosts[0].shell(&format!("! muster config set api.floating-address {GATEWAY} --yes 2>&1"))?;
+        site.lab.hosts[0].refuses(&format!("muster config set api.floating-address {GATEWAY} --yes"))?;
     ensure!(said.contains(&format!("another machine answers at {GATEWAY}")), "{said}");
 
     keep_working_holder(ctx, &mut site)?;
@@ -164,12 +164,16 @@ fn avoid_filters(ctx: &mut Context, site: &mut Site) -> Result<()> {
     site.check(ctx, "filtered", MAX_FILTER_GAP)?;
 
     site.switch.set(Behaviour::Filters, &[1, 2, 3])?;
-    let fails = "! muster health --all >/tmp/health 2>&1 && grep Proxmox /tmp/health";
+    let fails = "muster health --all >/tmp/health 2>&1; test $? = 3 -o $? = 4 && grep Proxmox /tmp/health";
     ctx.until("health fails on every server", 90, || Ok(run_on_all(&site.lab.hosts, fails).ok()))?;
     site.settle(ctx)?;
     ctx.until("no server reports the address", 20, || {
-        Ok(run_on_all(&site.lab.hosts, "! muster why | grep floating-address").ok())
+        Ok(expect_no_report(&site.lab.hosts, "floating-address").ok())
     })
+}
+
+fn expect_no_report(hosts: &[Host], rule: &str) -> Result<()> {
+    hosts.iter().try_for_each(|host| host.does_not_say("muster why", rule))
 }
 
 fn mix_with_previous(ctx: &mut Context) -> Result<()> {
@@ -184,7 +188,7 @@ fn mix_with_previous(ctx: &mut Context) -> Result<()> {
             install(host, program)?;
             host.shell("systemctl restart muster")?;
             site.settle(ctx)?;
-            run_on_all(&hosts, "! muster why | grep floating-address-")?;
+            expect_no_report(&hosts, "floating-address-")?;
             site.check_outage(ctx, &format!("{name}_{}", host.name), MAX_GAP)?;
 
             if host.index == 1 {

@@ -150,7 +150,7 @@ fn name_expired_certificate(ctx: &mut Context) -> Result<()> {
     ctx.until("k3s refuses the certificate", 10, || Ok(server.shell("muster adopt; test $? = 1").ok()))?;
 
     for command in ["muster adopt", "muster adopt --yes"] {
-        let said = server.shell(&format!("! {command} 2>&1"))?;
+        let said = server.refuses(command)?;
         ensure!(said.contains("client-admin.crt") && said.contains("restart"), "{command}: {said}");
     }
     Ok(())
@@ -329,7 +329,7 @@ fn sqlite(ctx: &mut Context) -> Result<()> {
     install_as(host, "server", "", "")?;
     surround(ctx, host)?;
     let (running, before) = (with_pods(ctx, &lab)?, files(host)?);
-    let said = host.shell("! muster adopt --yes 2>&1")?;
+    let said = host.refuses("muster adopt --yes")?;
     ensure!(said.contains("--accept-outage") && files(host)? == before, "without consent: {said}");
 
     // Muster is stopped at the moment when k3s has stopped for the copy.
@@ -343,7 +343,8 @@ fn sqlite(ctx: &mut Context) -> Result<()> {
 
     // k3s cannot rename its sqlite file, and ends with an etcd that it would use from then on.
     let obstacle = "/var/lib/rancher/k3s/server/db/state.db.migrated";
-    let said = run(host, &format!("mkdir -p {obstacle}/x; ! muster adopt --yes --accept-outage 2>&1"))?;
+    let said =
+        run(host, &format!("mkdir -p {obstacle}/x; muster adopt --yes --accept-outage 2>&1; test $? = 1"))?;
     ctx.fact("broken_off", said);
     ctx.says(host, "adoption-failed", 30)?;
     host.shell(&format!("rm -r {obstacle} && test ! -e /var/lib/rancher/k3s/server/db/etcd/member"))?;
@@ -352,7 +353,7 @@ fn sqlite(ctx: &mut Context) -> Result<()> {
 
     let client = Writer::start(&lab.net(), host, api(host)?)?;
     ctx.fact("moved", run(host, "muster adopt --yes --accept-outage 2>&1")?);
-    host.shell("! grep -r node-ip /etc/muster")?;
+    host.exits_with(&[1], "grep -r node-ip /etc/muster")?;
     let outage = client.stop(&[])?.outage();
     ctx.fact("outage_seconds", outage);
     let list: Value = serde_json::from_str(&host.shell("kubectl get --raw /api/v1/nodes")?)?;
@@ -436,7 +437,7 @@ fn upgrades_and_restores(ctx: &Context, lab: &Lab, servers: usize) -> Result<()>
 
 /// Invites the others from a server that Muster watches, and takes all over. No write fails twice, and no pod restarts.
 fn take_over(ctx: &mut Context, lab: &Lab, first: &Host, running: &[String]) -> Result<()> {
-    let said = first.shell("! muster adopt --take-over --yes 2>&1")?;
+    let said = first.refuses("muster adopt --take-over --yes")?;
     ensure!(said.contains("does not answer on these servers"), "without the other servers: {said}");
     let client = Writer::with_retry(&lab.net(), first, api(&lab.hosts[0])?, Some(api(&lab.hosts[1])?))?;
     for host in lab.hosts.iter().filter(|host| host.name != first.name) {
@@ -462,7 +463,7 @@ fn renames_its_unit(agent: &Host) -> Result<()> {
          for end in service service.env; do mv k3s-agent.$end k3s-node.$end; done && systemctl daemon-reload && \
          systemctl enable --now k3s-node",
     )?;
-    let said = run(agent, "! muster adopt --yes 2>&1")?;
+    let said = agent.refuses("muster adopt --yes")?;
     run(agent, said.split('`').nth(1).with_context(|| format!("no command in: {said}"))?)?;
     ensure!(files(agent)? == before, "the advice has left other files: {}", files(agent)?);
     Ok(())
@@ -511,7 +512,7 @@ fn survives(ctx: &mut Context, tool: Tool) -> Result<()> {
     heal::voters(ctx, rest, &is_replaced, "the agent votes in its place", heal::NOTICED + heal::FILLED)?;
     first.start()?;
     ctx.formed(&lab, &lab.hosts, 3, 90)?;
-    let said = first.shell("! muster adopt --undo 2>&1")?;
+    let said = first.refuses("muster adopt --undo")?;
     ensure!(said.contains("Nothing was changed"), "an agent gets back files that create a cluster: {said}");
     upgrades_and_restores(ctx, &lab, 3)
 }

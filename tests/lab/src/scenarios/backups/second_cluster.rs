@@ -41,6 +41,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 const ADDRESS: &str = "10.77.0.100";
 const HOLDS_ADDRESS: &str = "ip -o address | grep 10.77.0.100/";
+const LACKS_ADDRESS: &str = "held=$(ip -o address show to 10.77.0.100) && test -z \"$held\"";
 const HAS_NO_ALARM: &str = "muster health --all";
 
 /// The README's way: the address is one of the cluster's settings, and in no file of the machine.
@@ -108,7 +109,7 @@ fn original_returns(ctx: &mut Context) -> Result<()> {
     wait_for(ctx, restored, "muster status | grep 'Control plane: 1 of 1 up'", 30)?;
 
     restored.power_cut()?;
-    ctx.throughout(12, || run(original, &format!("! {HOLDS_ADDRESS}")).map(drop))?;
+    ctx.throughout(12, || run(original, LACKS_ADDRESS).map(drop))?;
     restored.start()?;
     await_label(ctx, restored, "restored")?;
     wait_for(ctx, restored, HOLDS_ADDRESS, 60)?;
@@ -141,12 +142,12 @@ fn copy_boots(ctx: &mut Context) -> Result<()> {
     copy.start()?;
     await_note(ctx, copy, "two-clusters")?;
     ctx.throughout(15, || run(original, HOLDS_ADDRESS).map(drop))?;
-    run(copy, &format!("! {HOLDS_ADDRESS} && muster why | grep 'keep the original'"))?;
+    run(copy, &format!("{LACKS_ADDRESS} && muster why | grep 'keep the original'"))?;
     run(original, "muster why | grep 'keep this cluster'")?;
 
     // The original keeps its right through a reboot.
     original.power_cut()?;
-    ctx.throughout(12, || run(copy, &format!("! {HOLDS_ADDRESS}")).map(drop))?;
+    ctx.throughout(12, || run(copy, LACKS_ADDRESS).map(drop))?;
     original.start()?;
     keeps_address(ctx, original)?;
 

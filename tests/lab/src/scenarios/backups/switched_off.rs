@@ -14,7 +14,7 @@ use crate::lab::Lab;
 use crate::scenarios::Scenario;
 use crate::scenarios::commands::invite::run;
 use crate::scenarios::context::Context;
-use crate::scenarios::settings::revisions::wait_for;
+use crate::scenarios::settings::revisions::{wait_for, wait_until_gone};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("restore-switched-off", "a paused cluster is not restored; another one returns next to its copy, and gets the address and the store only once that is given up", switch_off).long(),
@@ -26,6 +26,7 @@ const SILENCE: Duration = Duration::from_secs(400);
 const ADDRESS: (&str, &str) =
     ("/etc/muster/conf.d/75-address.toml", "api.floating-address = \"10.77.0.100\"\n");
 const HOLDS_ADDRESS: &str = "ip -o address | grep 10.77.0.100/";
+const LACKS_ADDRESS: &str = "held=$(ip -o address show to 10.77.0.100) && test -z \"$held\"";
 
 /// Makes a host one that may restore the cluster by itself.
 fn make_standby(ctx: &Context, host: &Host, bucket: &Bucket) -> Result<()> {
@@ -81,7 +82,7 @@ fn keep_original(ctx: &mut Context, lab: &Lab, original: &Host, copy: &Host) -> 
     await_label(ctx, original, "last")?;
     wait_for(ctx, original, "muster why | grep annulment-refused", 120)?;
     await_note(ctx, copy, "two-clusters")?;
-    wait_for(ctx, original, &format!("muster why | grep store-shared && ! {HOLDS_ADDRESS}"), 150)?;
+    wait_for(ctx, original, &format!("muster why | grep store-shared && {LACKS_ADDRESS}"), 150)?;
     keeps_address(ctx, copy)?;
     await_label(ctx, copy, "stored")?;
     for host in [original, copy] {
@@ -91,7 +92,9 @@ fn keep_original(ctx: &mut Context, lab: &Lab, original: &Host, copy: &Host) -> 
     // The manual's steps.
     run(copy, "muster up --founding never --no-wait && muster reset --give-up-cluster --yes")?;
     ctx.formed(lab, &lab.hosts, 1, 180)?;
-    wait_for(ctx, original, "! muster why | grep -e annulment-refused -e store-shared", 90)?;
+    for rule in ["annulment-refused", "store-shared"] {
+        wait_until_gone(ctx, original, "muster why", rule, 90)?;
+    }
     wait_for(ctx, original, HOLDS_ADDRESS, 60)?;
     await_label(ctx, original, "last")
 }

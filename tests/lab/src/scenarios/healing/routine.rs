@@ -273,7 +273,7 @@ fn survives_typos(ctx: &mut Context, worker: &Host) -> Result<()> {
     worker.write(OWN, "node-label: [rack=1]\n---\n")?;
     ctx.until("the operator's flag is in k3s's file", 30, || Ok(has_label().then_some(())))?;
     worker.write(OWN, "node-label: [rack=1\n")?;
-    let refusal = worker.shell("! muster config check 2>&1")?;
+    let refusal = worker.refuses("muster config check")?;
     ensure!(
         refusal.contains("60-pods.yaml: line 3") && refusal.contains("config.user.yaml: line"),
         "{refusal}"

@@ -10,7 +10,7 @@ use crate::scenarios::Scenario;
 use crate::scenarios::commands::invite::run;
 use crate::scenarios::context::Context;
 use crate::scenarios::healing::heal::role;
-use crate::scenarios::settings::revisions::wait_for;
+use crate::scenarios::settings::revisions::{wait_for, wait_until_gone};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
 Scenario::new(
@@ -74,7 +74,7 @@ fn restore_after_move(ctx: &mut Context) -> Result<()> {
         Ok(())
     })?;
     ensure!(said.contains(&format!("default/db stays on {}", server.name)), "{said}");
-    wait_for(ctx, server, "! muster why | grep volume-stranded", 30)
+    wait_until_gone(ctx, server, "muster why", "volume-stranded", 30)
 }
 
 fn lose_server_after_move(ctx: &mut Context) -> Result<()> {

@@ -205,7 +205,7 @@ fn limit_sandbox(ctx: &mut Context) -> Result<()> {
         let kill = "until systemctl kill --kill-whom=main --signal=KILL muster-drill; do sleep 2; done";
         server.shell(&format!("systemd-run sh -c '{kill}'"))?;
     }
-    let said = server.shell("! muster backup drill latest 2>&1")?;
+    let said = server.refuses("muster backup drill latest")?;
     server.unlink(SMALL);
     ensure!(said.contains("memory"), "{said}");
     server.shell("! grep failed /var/lib/muster/drill.json").map(drop)

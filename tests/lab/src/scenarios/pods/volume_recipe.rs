@@ -11,7 +11,7 @@ use crate::scenarios::Scenario;
 use crate::scenarios::commands::invite::run;
 use crate::scenarios::context::Context;
 use crate::scenarios::machine::firewall::hand;
-use crate::scenarios::settings::revisions::wait_for;
+use crate::scenarios::settings::revisions::{wait_for, wait_until_gone};
 use crate::setup::binaries::workspace;
 use crate::workloads::manifests::build_database;
 
@@ -169,7 +169,7 @@ fn expect_waiting_pod(ctx: &Context, server: &Host, node: &Host) -> Result<()> {
     wait_for(ctx, server, "kubectl describe pod -l app=young | grep 'is not a directory'", 90)?;
     node.shell(&format!("! ls -d {STORAGE}/pvc-*")).context("a pod has started on an empty directory")?;
     server.shell("kubectl delete deployment/young pvc/young --wait=false")?;
-    wait_for(ctx, server, "! kubectl get pvc -o name | grep young", 60)
+    wait_until_gone(ctx, server, "kubectl get pvc -o name", "young", 60)
 }
 
 fn move_volumes(ctx: &mut Context, recipe: &Recipe, server: &Host, other: &Host) -> Result<()> {
@@ -187,7 +187,7 @@ fn move_volumes(ctx: &mut Context, recipe: &Recipe, server: &Host, other: &Host)
     run(other, &format!("rm -r {}", recipe.database_directory))?;
 
     server.shell("kubectl scale statefulset/db deployment/uploads --replicas 0")?;
-    wait_for(ctx, server, "test -z \"$(kubectl get pods -o name)\"", 90)?;
+    wait_for(ctx, server, "pods=$(kubectl get pods -o name) && test -z \"$pods\"", 90)?;
     copy_directory(server, other, STORAGE)?;
     // The command takes over a second, so each of these dies at some step.
     for seconds in ["0.2", "0.5", "1"] {
@@ -259,5 +259,5 @@ fn lose_cluster(ctx: &mut Context, recipe: &Recipe, lab: &Lab) -> Result<()> {
     lab.start(&lab.hosts[1..])?;
     ctx.formed(lab, &lab.hosts, 3, 120)?;
     expect_data(ctx, server, server, 3000)?;
-    wait_for(ctx, server, "! muster why | grep volume-stranded", 120)
+    wait_until_gone(ctx, server, "muster why", "volume-stranded", 120)
 }

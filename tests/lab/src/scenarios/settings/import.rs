@@ -3,7 +3,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::revisions::{config, wait_for};
+use super::revisions::{config, wait_for, wait_until_gone};
 use crate::host::Host;
 use crate::scenarios::Scenario;
 use crate::scenarios::backups::without_store::{RESTORE, Saved, boot_bare};
@@ -83,7 +83,7 @@ fn prune(ctx: &mut Context, server: &Host, all: &[Host]) -> Result<String> {
     for host in all {
         host.shell(HAS_NO_LABELS)?;
     }
-    wait_for(ctx, server, "! kubectl get node node4 -o json | grep '\"tier\"'", 60)?;
+    wait_until_gone(ctx, server, "kubectl get node node4 -o json", "\"tier\"", 60)?;
     run(server, "muster config diff /root/git/cluster.toml")?;
     server.shell("cat /root/git/cluster.toml")
 }

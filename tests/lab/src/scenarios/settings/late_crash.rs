@@ -19,7 +19,7 @@ const SET_FLAG: &str = "set k3s.server-config.kube-scheduler-arg crash-after=45 
 
 fn await_rollback(ctx: &Context, server: &Host) -> Result<()> {
     wait_for(ctx, server, "muster config history | grep 'taken back'", 420)?;
-    wait_for(ctx, server, "! grep crash-after /etc/rancher/k3s/config.yaml", 60)
+    wait_for(ctx, server, "grep crash-after /etc/rancher/k3s/config.yaml; test $? = 1", 60)
 }
 
 fn stops_at_first_server(ctx: &mut Context) -> Result<()> {

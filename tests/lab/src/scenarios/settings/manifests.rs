@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::revisions::{config, wait_for};
+use super::revisions::{config, wait_for, wait_until_gone};
 use crate::scenarios::{Context, Scenario};
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
@@ -51,5 +51,5 @@ fn apply_and_reject(ctx: &mut Context) -> Result<()> {
     commit("b-map", &build_map("offers"))?;
     config(ctx, server, "corrected_seconds", APPLY, true)?;
     server.shell("kubectl -n shop get configmap offers")?;
-    wait_for(ctx, server, "! muster health --all | grep manifest-rejected", 30)
+    wait_until_gone(ctx, server, "muster health --all", "manifest-rejected", 30)
 }

@@ -66,6 +66,18 @@ pub(crate) fn wait_for(ctx: &Context, host: &Host, line: &str, seconds: u64) -> 
     ctx.until(&format!("on {}: {line}", host.name), seconds, || Ok(host.shell(line).ok())).map(drop)
 }
 
+/// Waits until the command succeeds without printing the text.
+pub(crate) fn wait_until_gone(
+    ctx: &Context,
+    host: &Host,
+    line: &str,
+    text: &str,
+    seconds: u64,
+) -> Result<()> {
+    let what = format!("on {}: `{line}` no longer says `{text}`", host.name);
+    ctx.until(&what, seconds, || Ok(host.does_not_say(line, text).ok()))
+}
+
 /// Adds a bare machine by an invitation.
 pub(crate) fn invite_host(ctx: &mut Context, lab: &mut Lab, flags: &str) -> Result<Host> {
     let index = u8::try_from(lab.hosts.len() + 1)?;

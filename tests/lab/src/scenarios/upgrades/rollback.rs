@@ -30,7 +30,7 @@ fn rolls_back(ctx: &mut Context) -> Result<()> {
     let refusal = server.refuses(&dry_run)?;
     ensure!(refusal.contains("cannot be tested"), "without the release, the dry run says: {refusal}");
     let broken = put_relabelled(server, &old, false)?;
-    let refusal = run(server, &format!("! muster upgrade k3s {broken} --dry-run 2>&1"))?;
+    let refusal = run(server, &format!("muster upgrade k3s {broken} --dry-run 2>&1; test $? = 1"))?;
     ensure!(refusal.contains("the rehearsal has failed"), "of a broken release, the dry run says: {refusal}");
 
     lab.hosts.iter().try_for_each(|host| put(host, &new))?;
