@@ -40,17 +40,25 @@ pub fn enable_ingress(conf: &mut Conf) {
     conf.disable.retain(|add_on| !INGRESS.contains(&add_on.as_str()));
 }
 
-/// The add-ons whose images are in these archives.
+/// A text with the names of all images in these archives.
 ///
 /// # Errors
 /// An archive is not in the format of `docker save`.
-pub fn find_in(archives: &[PathBuf]) -> Result<Vec<&'static str>> {
+pub fn list_images(archives: &[PathBuf]) -> Result<String> {
     let mut manifests = String::new();
     for archive in archives {
         let tar = Run::new("tar").args(["--occurrence", "-xOf"]).arg(archive).arg("manifest.json");
         manifests += &tar.within(Duration::from_secs(120)).ok().context("list the images of an archive")?;
     }
+    Ok(manifests)
+}
 
+/// The add-ons whose images are in these archives.
+///
+/// # Errors
+/// As [`list_images`].
+pub fn find_in(archives: &[PathBuf]) -> Result<Vec<&'static str>> {
+    let manifests = list_images(archives)?;
     let complete = IMAGES.iter().filter(|(_, images)| images.iter().all(|image| manifests.contains(image)));
     Ok(complete.map(|(add_on, _)| *add_on).collect())
 }

@@ -38,6 +38,11 @@ impl Net {
         format!("{}sw", self.prefix)
     }
 
+    /// The file of the switch's namespace.
+    pub fn switch_path(&self) -> PathBuf {
+        PathBuf::from("/run/netns").join(self.switch())
+    }
+
     /// The name of a host's namespace.
     pub fn host(&self, index: u8) -> String {
         format!("{}{index}", self.prefix)

@@ -29,10 +29,11 @@ remove_pod_cgroups() {
   done
 }
 
-# The network namespace outlives the host. A real kernel keeps no rule, lease or pod network across a boot.
+# The network namespace outlives the host. A real kernel keeps no rule, lease, Service address or pod network across a boot.
 clear_network() {
   ip netns exec "$HOST_NAMESPACE" sh -c \
-    'nft flush ruleset; ip -4 address flush dev host0 dynamic; ip link delete cni0; ip link delete flannel.1' 2>/dev/null
+    'nft flush ruleset; ip -4 address flush dev host0 dynamic; ip -4 address flush dev host0 to 10.77.0.192/27
+     for link in cni0 flannel.1 cilium_host cilium_vxlan; do ip link delete $link; done' 2>/dev/null
 }
 
 while ip -n "$SWITCH_NAMESPACE" link set "$PORT" up; do

@@ -1,15 +1,19 @@
 //! `cargo lab life`: years of a cluster in minutes.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
+use clap::builder::PossibleValuesParser;
 
 use super::source::{K3s, Source};
 use crate::add_ons;
-use crate::scenarios::life::schedule::{Kind, Schedule, Step};
+use crate::scenarios::life::schedule::{FIRST_MACHINES, Kind, SERVERS, Schedule, Step};
+use crate::scenarios::life::stack::{self, Stack};
 use crate::scenarios::{Context, life, runner};
+use crate::setup::images;
 
 #[derive(Debug, Args)]
 pub(super) struct LifeArgs {
@@ -28,6 +32,19 @@ pub(super) struct LifeArgs {
     /// Run no add-on but ServiceLB, to save processor time. Names, local-path, metrics and the site are not checked.
     #[arg(long)]
     only_service_lb: bool,
+    /// Boot the machines with the user-data of this directory of `cloud-init/stacks`. Steps do not overlap.
+    #[arg(long, env = "MUSTER_LAB_STACK", value_parser = PossibleValuesParser::new(stack::NAMES))]
+    #[arg(requires = "stack_files", conflicts_with = "only_service_lb")]
+    stack: Option<String>,
+    /// The stack's charts and image archives, as `.github/scripts/download-stack` writes them.
+    #[arg(long, env = "MUSTER_LAB_STACK_FILES", value_name = "DIR")]
+    stack_files: Option<PathBuf>,
+    /// How many machines a stack begins with. One is a single server, and needs `--boot-only`.
+    #[arg(long, requires = "stack", value_parser = clap::value_parser!(u8).range(1..=5))]
+    machines: Option<u8>,
+    /// Boot the stack and check it, but play no step.
+    #[arg(long, requires = "stack")]
+    boot_only: bool,
     /// Print the first steps of the seed, and play nothing.
     #[arg(long)]
     list: bool,
@@ -36,16 +53,36 @@ pub(super) struct LifeArgs {
 }
 
 impl LifeArgs {
+    fn load_stack(&self) -> Result<Option<(Stack, Vec<PathBuf>)>> {
+        let Some(name) = &self.stack else { return Ok(None) };
+        let files = self.stack_files.as_ref().context("a stack needs --stack-files DIR")?;
+        let machines = self.machines.unwrap_or(FIRST_MACHINES);
+        ensure!(
+            machines >= SERVERS || machines == 1 && self.boot_only,
+            "a stack needs at least {SERVERS} machines, or one with --boot-only"
+        );
+        let mut archives = images::in_directory(files)?;
+        // Charts end in `.tgz`, as archives of images may.
+        archives.retain(|file| file.extension().is_some_and(|ending| ending != "tgz"));
+        Ok(Some((Stack::load(name, files, machines)?, archives)))
+    }
+
     pub(super) fn run(&self) -> Result<ExitCode> {
         super::root_and_interrupts()?;
         let tell = |text: &str| eprintln!("==> {text}");
+        let (stack, stack_images) = self.load_stack()?.unzip();
         let program = match self.source.real_k3s(&tell)? {
             K3s::Program(program) => program,
             K3s::StandIn => bail!(NEEDS_PODS),
             K3s::Unavailable(why) => bail!("{NEEDS_PODS}. The download failed: {why}"),
         };
-        let (binaries, rootfs) = self.source.prepare_with(Some(program), &tell)?;
+        let (mut binaries, rootfs) = self.source.prepare_with(Some(program), &tell)?;
         ensure!(binaries.real, NEEDS_PODS);
+        ensure!(
+            stack.is_none() || binaries.can_serve_site(),
+            "a stack needs k3s's images of CoreDNS, Traefik, Helm and ServiceLB. Name them with --images DIR"
+        );
+        binaries.images.extend(stack_images.unwrap_or_default());
         let can_upgrade = binaries.next.is_some();
         ensure!(can_upgrade || !self.only.contains(&Kind::Upgrade), "an upgrade needs --next-k3s PATH");
         let has_images = ["coredns", "local-storage"].iter().all(|add_on| binaries.add_ons.contains(add_on));
@@ -58,8 +95,11 @@ impl LifeArgs {
             "{} minutes on k3s {}, --seed {seed}; upgrade: {upgrade}",
             self.minutes, binaries.version
         ));
-        let schedule = Schedule::new(seed, &self.only, can_upgrade);
-        let schedule = if self.one_at_a_time { schedule.one_at_a_time() } else { schedule };
+        let kinds = if self.only.is_empty() && stack.is_some() { &STACK_STEPS[..] } else { &self.only[..] };
+        let schedule =
+            Schedule::new(seed, kinds, can_upgrade).with_machines(self.machines.unwrap_or(FIRST_MACHINES));
+        let schedule =
+            if self.one_at_a_time || stack.is_some() { schedule.one_at_a_time() } else { schedule };
         if self.list {
             list_steps(schedule);
             return Ok(ExitCode::SUCCESS);
@@ -73,11 +113,19 @@ impl LifeArgs {
         if !binaries.can_serve_site() {
             ctx.skip("the site of life", "it needs the images of the ingress");
         }
-        if !can_upgrade {
+        if !can_upgrade && !self.boot_only {
             ctx.skip("the upgrade of life", "it needs --next-k3s");
         }
-        let report = runner::play(&format!("life-{seed}"), &mut ctx, false, |ctx| {
-            life::run(ctx, schedule, time, has_add_ons)
+        let name = format!("life-{seed}");
+        let report = runner::play(&name, &mut ctx, false, |ctx| {
+            let result = match &stack {
+                Some(stack) if self.boot_only => life::boot::run(ctx, stack),
+                stack => life::run(ctx, schedule, time, has_add_ons, stack.as_ref()),
+            };
+            let Some(lab) = ctx.lab.as_ref().filter(|_| stack.is_some()) else { return result };
+            let directory = stack::log_directory(&name);
+            tell(&format!("the cluster's objects, events and logs are in {}", directory.display()));
+            result.and(stack::keep_cluster_logs(lab, &directory))
         });
         println!("{}", report.to_line());
         Ok(if report.passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -95,5 +143,8 @@ fn list_steps(mut schedule: Schedule) {
     }
 }
 
+/// The steps of a stack's life, unless `--only` names others.
+const STACK_STEPS: [Kind; 7] =
+    [Kind::PowerCut, Kind::Add, Kind::Remove, Kind::Reboots, Kind::Upgrade, Kind::Token, Kind::Restore];
 const LISTED_STEPS: usize = 10;
 const NEEDS_PODS: &str = "a life needs pods, and the stand-in runs none. Name a real k3s with --k3s PATH";

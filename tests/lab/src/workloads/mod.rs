@@ -45,7 +45,10 @@ fn net_of(host: &Host) -> Net {
 
 impl Database {
     fn prepare_client(&self, program: &str, port: u16) -> Result<Run> {
-        let namespace = net_of(&self.host).host_path(self.host.index);
+        // What replaces kube-proxy may serve a machine's own ports only to the programs in its cgroup.
+        let is_outside = self.host.k3s_config().is_some_and(|config| config.contains("disable-kube-proxy"));
+        let net = net_of(&self.host);
+        let namespace = if is_outside { net.switch_path() } else { net.host_path(self.host.index) };
         let client =
             Run::new("nsenter").arg(format!("--net={}", namespace.display())).arg(postgres(program)?);
         let client =

@@ -66,7 +66,7 @@ pub(crate) fn replaced(text: &str, from: &str, to: &str) -> Result<String> {
 
 /// Removes Muster's configuration from a host, and makes it run cloud-init at its next start. With `plain`,
 /// the program is removed too.
-pub(super) fn blank(ctx: &Context, host: &Host, plain: bool) -> Result<()> {
+pub(crate) fn blank(ctx: &Context, host: &Host, plain: bool) -> Result<()> {
     let mut gone = vec!["/etc/muster"];
     if plain {
         gone.push("/opt/muster");
@@ -89,7 +89,7 @@ pub(super) fn blank(ctx: &Context, host: &Host, plain: bool) -> Result<()> {
 }
 
 /// Gives a host its seed of the data source NoCloud.
-pub(super) fn seed(host: &Host, user_data: &str, instance: &str) -> Result<()> {
+pub(crate) fn seed(host: &Host, user_data: &str, instance: &str) -> Result<()> {
     let meta = example("nocloud/meta-data")?;
     let meta = replaced(&meta, "instance-id: node1", &format!("instance-id: {}-{instance}", host.name))?;
     let meta = replaced(&meta, "local-hostname: node1", &format!("local-hostname: {}", host.name))?;

@@ -2,11 +2,13 @@
 //! outcome.
 
 mod advice;
+pub mod boot;
 mod client;
 mod disk;
 mod fault;
 pub mod group;
 pub mod schedule;
+pub mod stack;
 mod steps;
 mod uptime;
 mod verdict;
@@ -16,7 +18,7 @@ mod watch;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use muster_core::types::lock;
 use rand::Rng;
 use serde_json::json;
@@ -24,6 +26,7 @@ use serde_json::json;
 use self::client::Client;
 use self::fault::Fault;
 use self::schedule::{FIRST_MACHINES, GRACE_SECONDS, SERVERS, Schedule, Step};
+use self::stack::{Rows, Stack};
 use self::verdict::{Honesty, Writes};
 use self::volumes::Volumes;
 use self::watch::{Look, Shared};
@@ -42,7 +45,9 @@ use crate::workloads::Workloads;
 const DRAIN_SECONDS: u64 = 45;
 
 /// The image that the operator currently puts on a new machine.
-struct Image {
+struct Image<'a> {
+    /// The stack whose user-data the machine boots with.
+    stack: Option<&'a Stack>,
     kubelet_args: Vec<String>,
     /// The setting that changes. Nodes show it.
     max_pods: u32,
@@ -50,10 +55,16 @@ struct Image {
     token: Option<String>,
 }
 
-impl Image {
-    fn install(&self, host: &Host, machines: &[Host]) -> Result<()> {
+impl<'a> Image<'a> {
+    fn new(ctx: &Context, stack: Option<&'a Stack>) -> Self {
+        Self { stack, kubelet_args: ctx.conf().kubelet_args, max_pods: 100, token: None }
+    }
+
+    fn install(&self, ctx: &Context, host: &Host, machines: &[Host]) -> Result<()> {
         disk::attach(host)?;
-        if let Some(token) = &self.token {
+        if let Some(stack) = self.stack {
+            stack.install(ctx, host, self.token.as_deref())?;
+        } else if let Some(token) = &self.token {
             host.write_mode(conf::TOKEN_FILE, token, 0o600)?;
         }
         self.configure(host, machines)
@@ -81,7 +92,7 @@ struct Life<'a> {
     ctx: &'a mut Context,
     /// Every host that has ever existed. `shared` has those that belong to the cluster.
     lab: Lab,
-    image: Image,
+    image: Image<'a>,
     client: &'a Client,
     shared: &'a Shared,
     /// The identity of the first cluster.
@@ -99,6 +110,10 @@ struct Life<'a> {
     /// The number of the machine that the first step handles.
     affected: Option<u8>,
     visitor: Option<Visitor>,
+    /// The client of a stack's own database.
+    rows: Option<Rows>,
+    /// The failed requests and the alarms during a stack's planned steps. They fail the life at its end.
+    disturbances: Vec<String>,
     honesty: Honesty,
     last: Look,
     /// The checked rows of each database. A step that destroys its machine starts a new one.
@@ -122,7 +137,7 @@ impl Life<'_> {
     }
 
     fn say(&self, text: &str) {
-        eprintln!("{:>6.0}s  {text}", self.began.elapsed().as_secs_f64());
+        say(self.began, text);
     }
 
     fn announce(&mut self, step: String) {
@@ -134,6 +149,15 @@ impl Life<'_> {
     fn verify_workloads(&mut self) -> Result<()> {
         let servers = self.servers();
         let machines = self.machines();
+        if let Some(stack) = self.image.stack {
+            stack.wait_until_up(self.ctx, &servers[0], |text| self.say(text))?;
+        }
+        if let Some(rows) = &self.rows {
+            let count = rows.verify()?;
+            self.say(&format!("  the database has all {count} committed rows"));
+            self.ctx.fact("committed_rows", count);
+            return Ok(());
+        }
         if self.ctx.workloads.is_none() {
             self.committed_rows.push(0);
         }
@@ -145,9 +169,25 @@ impl Life<'_> {
         Ok(())
     }
 
-    fn print_visits(&self) {
-        for line in self.visitor.iter().flat_map(|visitor| visitor.take_report().to_lines()) {
+    /// Returns how many requests have failed.
+    fn print_visits(&self) -> usize {
+        let Some(report) = self.visitor.as_ref().map(Visitor::take_report) else { return 0 };
+        for line in report.to_lines() {
             self.say(&format!("  {line}"));
+        }
+        report.floating_address.failed + report.balancer.failed
+    }
+
+    /// Records something that must not happen while a stack goes through a planned step.
+    fn note_disturbance(&mut self, what: &str) {
+        let Some(step) = self.played.last().filter(|_| self.image.stack.is_some() && self.keeps_budgets)
+        else {
+            return;
+        };
+        let text = format!("{step}: {what}");
+        if !self.disturbances.contains(&text) {
+            self.say(&format!("  {what}"));
+            self.disturbances.push(text);
         }
     }
 
@@ -156,22 +196,30 @@ impl Life<'_> {
         self.verify_workloads()?;
         self.say("the cluster and its pods run");
         self.print_visits();
-        if self.ctx.dice.random_bool(0.5) {
+        if self.image.stack.is_none() && self.ctx.dice.random_bool(0.5) {
             Workloads::add_webhook(&self.servers()[0])?;
             self.say("a webhook that fails closed checks every new pod");
         }
         let first_step = Instant::now();
         while let Some(step) = schedule.next().filter(|_| first_step.elapsed() < time) {
             let played = self.play(step, schedule.next_during(step.kind));
-            self.print_visits();
+            let failed = self.print_visits();
             played?;
+            if failed > 0 {
+                self.note_disturbance(&format!("{failed} requests failed"));
+            }
             crate::belongings::verify_and_renew(&self.lab, &self.machines())?;
             self.verify_workloads()?;
             let pods = lock(&self.shared.uptime).count_pods();
             self.say(&format!("  all checks pass, and {pods} pods on healthy machines ran throughout"));
         }
+        ensure!(self.disturbances.is_empty(), "{}", self.disturbances.join("; "));
         Ok(())
     }
+}
+
+fn say(began: Instant, text: &str) {
+    eprintln!("{:>6.0}s  {text}", began.elapsed().as_secs_f64());
 }
 
 /// Creates a cluster and plays the schedule. No step begins after `time`.
@@ -179,28 +227,44 @@ impl Life<'_> {
 /// # Errors
 /// A check fails permanently, the cluster does not recover from a step, or Muster hides a failure. The error
 /// lists the steps.
-pub fn run(ctx: &mut Context, schedule: Schedule, time: Duration, has_add_ons: bool) -> Result<()> {
+pub fn run(
+    ctx: &mut Context,
+    schedule: Schedule,
+    time: Duration,
+    has_add_ons: bool,
+    stack: Option<&Stack>,
+) -> Result<()> {
     let began = Instant::now();
-    let image = Image { kubelet_args: ctx.conf().kubelet_args, max_pods: 100, token: None };
+    let image = Image::new(ctx, stack);
+    let machines = stack.map_or(FIRST_MACHINES, |stack| stack.machines);
+    let database = stack.and_then(Stack::find_database);
     let has_site = has_add_ons && ctx.binaries.can_serve_site();
-    let plan = ctx.cluster().servers(SERVERS).agents(FIRST_MACHINES - SERVERS).default_waits();
+    let plan = ctx.cluster().servers(SERVERS).agents(machines - SERVERS).default_waits();
     let plan = if has_add_ons { plan } else { plan.configure(keep_only_service_lb) };
     let plan = if has_site { plan.configure(enable_ingress) } else { plan };
-    let lab = plan.with_add_ons().with_workloads().losing_unsynced_data().off()?;
-    lab.hosts.iter().try_for_each(|host| image.install(host, &lab.hosts))?;
+    let plan = if stack.is_some() { plan.without_muster() } else { plan };
+    let plan = if database.is_some() { plan } else { plan.with_workloads() };
+    let lab = plan.with_add_ons().losing_unsynced_data().off()?;
+    let _mocks = stack.map(|stack| stack.start_mocks(&lab.net())).transpose()?;
+    lab.hosts.iter().try_for_each(|host| image.install(ctx, host, &lab.hosts))?;
     lab.start(&lab.hosts)?;
     ctx.formed(&lab, &lab.hosts, SERVERS.into(), 90)?;
     let servers: Vec<Host> = lab.hosts.iter().filter(|host| role(host) == "server").cloned().collect();
     pods::apply(&servers[0], &client::workload())?;
-    let volumes = has_add_ons.then(Volumes::default);
+    let volumes = (has_add_ons && stack.is_none()).then(Volumes::default);
     if volumes.is_some() {
         pods::apply(&servers[0], &[volumes::stateful_set()])?;
     }
-    let mut visitor = None;
     if has_site {
         pods::apply(&servers[0], &site::build_objects())?;
-        visitor = Some(Visitor::start(&lab.net(), Some(ADDRESS), HealthCheck::Muster)?);
     }
+    if let Some(stack) = stack {
+        stack.wait_until_up(ctx, &servers[0], |text| say(began, text))?;
+    }
+    let rows = database.map(|database| Rows::start(lab.net(), &servers[0], database)).transpose()?;
+    let address = stack.map_or(ADDRESS, Stack::ingress_address);
+    let visitor =
+        has_site.then(|| Visitor::start(&lab.net(), Some(address), HealthCheck::Muster)).transpose()?;
     let client = Client::new(lab.net(), &servers[0])?;
     let cluster = client.cluster(&servers[0])?;
     let shared =
@@ -219,6 +283,8 @@ pub fn run(ctx: &mut Context, schedule: Schedule, time: Duration, has_add_ons: b
         keeps_budgets: true,
         affected: None,
         visitor,
+        rows,
+        disturbances: Vec::new(),
         honesty: Honesty::default(),
         last: Look::default(),
         committed_rows: Vec::new(),

@@ -166,6 +166,12 @@ impl Schedule {
         Self { overlaps: false, ..self }
     }
 
+    /// The same schedule for a cluster that begins with this many machines.
+    #[must_use]
+    pub fn with_machines(self, machines: u8) -> Self {
+        Self { machines, ..self }
+    }
+
     /// The step that begins while one of this kind runs, and its delay.
     pub fn next_during(&mut self, first: Kind) -> Option<(Duration, Step)> {
         let overlaps = self.overlaps;

@@ -181,7 +181,7 @@ impl Life<'_> {
         let index = self.lab.numbers().into_iter().max().unwrap_or_default() + 1;
         let host = self.ctx.add_host(&mut self.lab, index, &format!("node{index}"))?;
         lock(&self.shared.machines).push(host.clone());
-        self.image.install(&host, &self.machines())?;
+        self.image.install(self.ctx, &host, &self.machines())?;
         host.start().map(drop)
     }
 
@@ -208,6 +208,10 @@ impl Life<'_> {
     fn replace_volumes_of(&mut self, host: &Host) -> Result<()> {
         if self.ctx.workloads.take_if(|workloads| workloads.has_volume_on(host)).is_some() {
             self.on_any_server("the database is given up", DELETE_DATABASE)?;
+        }
+
+        if let Some(line) = self.rows.as_ref().map(|rows| rows.build_replace_command(host)) {
+            self.on_any_server("the database's instance is given up", &line)?;
         }
 
         let Some(volumes) = &self.shared.volumes else { return Ok(()) };
@@ -327,7 +331,7 @@ impl Life<'_> {
     fn reimage(&mut self, host: &Host) -> Result<()> {
         host.wipe()?;
         self.replace_volumes_of(host)?;
-        self.image.install(host, &self.machines())?;
+        self.image.install(self.ctx, host, &self.machines())?;
         host.start().map(drop)
     }
 

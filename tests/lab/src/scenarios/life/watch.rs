@@ -1,6 +1,6 @@
 //! Watches a life: it applies the checks, compares them with Muster's health, and obeys Muster's advice.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -12,6 +12,7 @@ use serde::Deserialize;
 use super::client::{Client, in_parallel};
 use super::fault::Fault;
 use super::schedule::SERVERS;
+use super::stack::Stack;
 use super::uptime::Uptime;
 use super::verdict::{self, Failure, ServerView};
 use super::volumes::Volumes;
@@ -161,7 +162,10 @@ impl Life<'_> {
             seen.add_ons.without_metrics.clear();
         }
         if let Some(visitor) = &self.visitor {
-            visitor.set_machines(&machines);
+            // Only ServiceLB opens the ingress on every machine, which the visitor's balancer needs.
+            if self.image.stack.is_none_or(Stack::has_service_lb) {
+                visitor.set_machines(&machines);
+            }
             seen.add_ons.is_site_down = !visitor.is_served();
         }
         let is_server = |host: &&Host| seen.servers.iter().any(|server| server.name == host.name);
@@ -175,6 +179,15 @@ impl Life<'_> {
         self.last = Look { failures, health, lacks_metrics };
         if let Some(failure) = self.last.failures.iter().find(|failure| failure.is_final()) {
             bail!("{}", failure.text);
+        }
+        // A step that handles one machine, such as its removal, may have a true alarm.
+        if self.affected.is_none() {
+            let findings = self.last.health.values().flat_map(|health| &health.findings);
+            let alarms = findings.filter(|finding| finding.fixed_by == "you");
+            let rules: BTreeSet<String> = alarms.map(|finding| finding.rule.clone()).collect();
+            for rule in rules {
+                self.note_disturbance(&format!("Muster asks for an operator: {rule}"));
+            }
         }
         let applications = self.client.list_applications(&self.servers());
         if let Some(interruption) = lock(&self.shared.uptime).find_interruption(applications.as_ref()) {
