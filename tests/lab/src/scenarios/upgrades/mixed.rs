@@ -16,11 +16,13 @@ use crate::scenarios::backups::snapshots::taken;
 use crate::scenarios::context::{Context, founder, without};
 use crate::scenarios::healing::heal::{FILLED, NOTICED, quick, role, voters};
 use crate::scenarios::install::packages::pid;
-use crate::scenarios::settings::revisions::wait_for;
+use crate::scenarios::secrets::token::has_restarted;
+use crate::scenarios::settings::revisions::{config, wait_for};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("mixed-upgrade", "a cluster of the released program is upgraded machine by machine while a client uses its API; then one is put back", upgrade).with_released(PREVIOUS),
     Scenario::new("mixed-settings", "machines of the released program keep their own labels, taints and flags through the upgrade, and k3s has no reason to restart", keep_settings).with_released(PREVIOUS),
+    Scenario::new("mixed-formats", "a spare of the released program objects to pruning, and follows other changes and two rotations; then the server goes back, too", share_formats).long().with_released(PREVIOUS),
     Scenario::new("mixed-formation", "machines of the released program and of this one found one cluster; a later machine of each joins", formation).with_released(PREVIOUS),
     Scenario::new("mixed-round-trip", "a cluster of the released program is upgraded by its command, restores its old backup, and goes back", round_trip).long().with_released(PREVIOUS),
     Scenario::new("mixed-rollback", "a failed upgrade of the released program rolls back; the next one succeeds, and renews an old unit", roll_back).long().with_released(PREVIOUS),
@@ -229,6 +231,42 @@ fn keep_settings(ctx: &mut Context) -> Result<()> {
     worker
         .shell("muster config get k3s.agent-config.kubelet-arg | grep 'event-qps=40.*max-pods=50'")
         .map(drop)
+}
+
+/// The revisions and the next token have grown since the previous release, which must still fetch and open both.
+fn share_formats(ctx: &mut Context) -> Result<()> {
+    let [old, new] = versions(ctx, PREVIOUS)?;
+    let mut lab = ctx.cluster().each(|host: &Host| old.put(host)).start()?;
+    ctx.formed(&lab, &lab.hosts, 1, 120)?;
+    let added = ctx.add_host(&mut lab, 2, "node2")?;
+    old.put(&added)?;
+    added.start()?;
+    ctx.formed(&lab, &lab.hosts, 1, 120)?;
+    let [server, spare] = &lab.hosts[..] else { bail!("two hosts") };
+    new.exchange(server)?;
+    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+
+    // The machines' own files have this key, so only a pruning list can remove it.
+    let said = config(ctx, server, "refused_seconds", "unset host.max-fsync-ms", false)?;
+    ensure!(said.contains("node2") && said.contains("pruned-keys"), "{said}");
+    config(ctx, server, "set_seconds", "set healing.drain-s 20", true)?;
+    wait_for(ctx, spare, "muster config get healing.drain-s | grep -x 20", 30)?;
+
+    for _ in 0..2 {
+        run_to_end(ctx, server, "muster token rotate --keep-passwords > /root/token")?;
+        let token = server.shell("cat /root/token")?;
+        let uses_it = |host: &Host| {
+            host.shell("muster token show").is_ok_and(|said| said == token) && has_restarted(host)
+        };
+        ctx.until("each Muster runs with the new token", 90, || {
+            Ok(lab.hosts.iter().all(uses_it).then_some(()))
+        })?;
+        ctx.formed(&lab, &lab.hosts, 1, 60)?;
+    }
+    server.shell("grep -q earlier_ids /var/lib/muster/next-token.json")?;
+    old.exchange(server)?;
+    ctx.formed(&lab, &lab.hosts, 1, 90)?;
+    config(ctx, server, "old_set_seconds", "set healing.drain-s 30", true).map(drop)
 }
 
 /// Follows `docs/upgrades.md` in both directions.
