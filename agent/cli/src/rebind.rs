@@ -10,9 +10,10 @@ use muster_client::cli::{DONE, runtime};
 use muster_core::gossip::Role;
 use muster_core::status::Status;
 use muster_core::types::brief;
-use muster_kube::local_volumes::rebind::Rebind;
+use muster_kube::local_volumes::recreate::Rebind;
 use muster_kube::{KubeApi, NodeInfo};
 use muster_policies::stale_copies::is_provisioned;
+use muster_requests::local_volumes::rebind::{rebind as move_claim, refuse_writers};
 use muster_sys::edge::fs;
 use muster_sys::edge::http::Http;
 
@@ -80,7 +81,7 @@ pub(super) fn rebind(ctx: &Invocation, args: &RebindArgs) -> anyhow::Result<u8> 
         return Ok(exit_unconfirmed());
     }
 
-    runtime.block_on(api.rebind(&plan, &target, &live_members)).map_err(|cause| {
+    runtime.block_on(move_claim(&api, &plan, &target, &live_members)).map_err(|cause| {
         anyhow!("{cause:#}. No data was deleted, but the claim may have no volume until you run this command again")
     })?;
     paragraph!("\nDone: the claim is bound to {}. If you have stopped its pod, start it again.", target.name);
@@ -111,7 +112,7 @@ async fn check(
     let target = target.with_context(|| format!("this machine, {node_name}, has no Node in the cluster"))?;
 
     require_data(Path::new(&plan.directory))?;
-    api.refuse_writers(&plan, node_name, live_members).await?;
+    refuse_writers(api, &plan, node_name, live_members).await?;
     Ok((plan, target))
 }
 

@@ -9,7 +9,7 @@ use muster_core::types::{Known, chain};
 use muster_k3s::secrets::key_repair::API_SERVER_PORT;
 use muster_k3s::{Paths, loopback};
 use muster_kube::KubeReader;
-use muster_kube::add_ons::confinement::Subjects;
+use muster_kube::protection::confinement::Subjects;
 use muster_sys::edge::http::Http;
 
 const CONFINE_ADVICE: &str = "select servers for these workloads, with the node selector \

@@ -8,16 +8,16 @@ use anyhow::Context as _;
 use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
 use muster_core::feature::View;
-use muster_kube::add_ons::confinement::Subjects;
-use muster_kube::add_ons::placement::PlacementObjects;
+use muster_kube::protection::confinement::Subjects;
 use muster_policies::add_on_placement::{AddOnPlacement, PlacementSeen, PlacementStep};
+use muster_requests::add_ons::placement::{PlacementObjects, place_add_ons, read_placement};
 
 use muster_daemon::engine::client::Reader;
 use muster_daemon::engine::context::{Context, Controls};
 use muster_daemon::engine::driver::{Driver, Launch, Tick};
 use muster_daemon::engine::tasks::{Output, Probe, Sensor};
 
-/// The list of Nodes is long in a large cluster, so each Node adds to the interval.
+/// Each reading goes through all Nodes, so each Node adds to the interval.
 const INTERVAL: Duration = Duration::from_secs(15);
 const INTERVAL_PER_NODE: Duration = Duration::from_millis(250);
 const LONGEST_INTERVAL: Duration = Duration::from_secs(60);
@@ -33,7 +33,7 @@ struct PlacementSensor {
 
 impl PlacementSensor {
     async fn read_cluster(&self) -> anyhow::Result<(PlacementSeen, PlacementObjects)> {
-        Ok(self.reader.kube().required(NO_ADMIN)?.read_placement(&self.subjects).await?)
+        Ok(read_placement(&self.reader.kube().required(NO_ADMIN)?, &self.subjects).await?)
     }
 }
 
@@ -103,7 +103,8 @@ impl Driver for PlacementDriver {
         let objects = self.objects.clone().context("the add-ons were not read")?;
         let writer = controls.reader().into_writer(&step)?;
         let step = step.into_inner();
-        let work = async move { Ok(writer.kube().required(NO_ADMIN)?.place_add_ons(&objects, &step).await?) };
+        let work =
+            async move { Ok(place_add_ons(&writer.kube().required(NO_ADMIN)?, &objects, &step).await?) };
 
         // Stopping the probe discards its stale reading, and the next tick restarts it.
         Ok(controls.start_job(work, |driver: &mut Self, ()| driver.probe.stop()))

@@ -9,8 +9,8 @@ use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
 use muster_core::feature::View;
 use muster_core::types::Instant;
-use muster_kube::add_ons::AddOnObjects;
 use muster_policies::add_ons::{AddOnStep, AddOns, Preconditions, Spreader, find_preconditions};
+use muster_requests::add_ons::{AddOnObjects, change_add_ons, read_add_ons};
 use muster_sys::edge::clock;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -119,7 +119,7 @@ impl Driver for AddOnDriver {
         let api = writer.kube().required(NO_ADMIN)?;
         let step = step.get();
 
-        let result = timeout(CHANGE_TIMEOUT, api.change_add_ons(objects, step)).await;
+        let result = timeout(CHANGE_TIMEOUT, change_add_ons(&api, objects, step)).await;
         self.pace.send_modify(|pace| pace.delay = BUSY_INTERVAL);
         // After a failure the reading stays valid, so the step is planned again.
         result.context("the API did not answer in time")??;
@@ -139,7 +139,7 @@ struct AddOnSensor {
 
 impl AddOnSensor {
     async fn read_objects(&self) -> anyhow::Result<AddOnObjects> {
-        Ok(self.reader.kube().required(NO_ADMIN)?.read_add_ons().await?)
+        Ok(read_add_ons(&self.reader.kube().required(NO_ADMIN)?).await?)
     }
 }
 

@@ -10,6 +10,8 @@ use muster_core::feature::View;
 use muster_core::status::{KindSize, Status};
 use muster_core::types::{Instant, Known, brief, mebibytes};
 use muster_host::disk_free;
+use muster_k3s::etcd::EtcdReader;
+use muster_k3s::etcd::space::SpaceStatus;
 use muster_k3s::vitals::etcd_metrics;
 use muster_policies::etcd_space::{Alarm, EtcdSpace, SpaceStep, Usage, is_enabled, is_watched};
 use muster_sys::edge::clock;
@@ -39,6 +41,22 @@ impl Reading {
     }
 }
 
+/// Before 3.6, only etcd's metrics have the quota.
+fn to_usage(status: &SpaceStatus, quota: u64) -> Usage {
+    Usage { file: status.file_bytes, in_use: status.in_use_bytes, revision: status.revision, quota }
+}
+
+/// Adds the Node name to each member id.
+async fn list_alarms(etcd: &EtcdReader<'_>, full_members: &[u64]) -> anyhow::Result<Vec<Alarm>> {
+    if full_members.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let members = etcd.members().await?;
+    let name = |id: u64| Some(members.iter().find(|member| member.id == id)?.node_name().to_owned());
+    Ok(full_members.iter().map(|&member| Alarm { member, node: name(member) }).collect())
+}
+
 struct SpaceSensor {
     reader: Reader,
     quota: u64,
@@ -55,9 +73,9 @@ impl SpaceSensor {
         }
 
         let etcd = self.reader.etcd().ok()?;
-        let status = etcd.read_space(self.quota).await.ok()?;
-        let alarms = etcd.list_alarms_with_nodes(&status.full_members).await.ok()?;
-        Some(Reading { usage: Some(status.usage), alarms })
+        let status = etcd.read_space().await.ok()?;
+        let alarms = list_alarms(&etcd, &status.full_members).await.ok()?;
+        Some(Reading { usage: Some(to_usage(&status, self.quota)), alarms })
     }
 }
 
@@ -200,7 +218,7 @@ async fn run_step(step: Admitted<SpaceStep>, reader: Reader, quota: u64) -> anyh
         SpaceStep::Defragment => {
             etcd.compact().await?;
             // etcd writes a second file before it deletes the first.
-            let needed_bytes = etcd.read_space(quota).await?.usage.in_use;
+            let needed_bytes = etcd.read_space().await?.in_use_bytes;
             let needed_mib = needed_bytes / (1024 * 1024);
             if let Known::Yes(free_mib) = disk_free(&database) {
                 let needed = mebibytes(needed_bytes);
@@ -216,7 +234,7 @@ async fn run_step(step: Admitted<SpaceStep>, reader: Reader, quota: u64) -> anyh
         }
     }
 
-    Ok(StepResult { usage: etcd.read_space(quota).await?.usage, largest })
+    Ok(StepResult { usage: to_usage(&etcd.read_space().await?, quota), largest })
 }
 
 #[cfg(test)]

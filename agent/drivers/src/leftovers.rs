@@ -7,6 +7,7 @@ use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
 use muster_core::feature::View;
 use muster_policies::leftovers::{Leftover, Leftovers};
+use muster_requests::leftovers::{find_leftovers, remove_leftover};
 
 use muster_daemon::engine::client::Reader;
 use muster_daemon::engine::context::{Context, Controls};
@@ -25,7 +26,7 @@ struct Search {
 
 impl Search {
     async fn find(&self) -> anyhow::Result<Vec<Leftover>> {
-        Ok(self.reader.kube().required(NO_ADMIN)?.find_leftovers().await?)
+        Ok(find_leftovers(&self.reader.kube().required(NO_ADMIN)?).await?)
     }
 }
 
@@ -79,7 +80,7 @@ impl Driver for LeftoverDriver {
         let writer = controls.reader().into_writer(&step)?;
         let leftover = step.into_inner();
         let removal = async move {
-            writer.kube().required(NO_ADMIN)?.remove_leftover(&leftover).await?;
+            remove_leftover(&writer.kube().required(NO_ADMIN)?, &leftover).await?;
             Ok(leftover)
         };
 

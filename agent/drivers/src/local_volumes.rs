@@ -10,8 +10,11 @@ use muster_core::decide::admission::Admitted;
 use muster_core::feature::View;
 use muster_core::types::labels::LOCAL_CLAIMS;
 use muster_core::types::{Known, chain};
-use muster_kube::local_volumes::read_recorded_claims;
 use muster_policies::local_volumes::{self, ClaimList, LocalVolumes, VolumeStep};
+use muster_requests::local_volumes::{
+    NodeSource, free_claim, list_local_claims, read_recorded_claims, record_local_claims,
+    record_volume_instance,
+};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -89,15 +92,15 @@ async fn take_step(step: Admitted<VolumeStep>, context: &Context<'_>) -> anyhow:
     let api = writer.kube().required("this server has no admin certificate yet")?;
     match step.into_inner() {
         VolumeStep::RecordClaims { node, claims } => {
-            api.record_local_claims(&node, claims.as_deref()).await?
+            record_local_claims(&api, &node, claims.as_deref()).await?
         }
         VolumeStep::RecordVolumeInstance { volume, instance } => {
-            api.record_volume_instance(&volume, &instance).await?
+            record_volume_instance(&api, &volume, &instance).await?
         }
         VolumeStep::ReplaceClaim { claim, volume, .. } => {
             // Require the admission policy, or any agent could have forged the instance on the volume's Node.
             api.require_protection(&context.node.name).await?;
-            let claims = add_machines(api.list_local_claims().await?, context).claims;
+            let claims = add_machines(list_local_claims(&api, NodeSource::Api).await?, context).claims;
             let may_still_be_freed = claims
                 .iter()
                 .any(|pvc| pvc.volume == volume && pvc.is_expendable && !pvc.is_machine_in_cluster());
@@ -106,7 +109,7 @@ async fn take_step(step: Admitted<VolumeStep>, context: &Context<'_>) -> anyhow:
                     "{claim} is not expendable any more, or its machine is back"
                 )));
             }
-            api.free_claim(&volume).await?;
+            free_claim(&api, &volume).await?;
         }
     }
     Ok(Outcome::Done)
@@ -133,7 +136,8 @@ impl Sensor for Lister {
         // is dropped when a later request fails, whereas a normal list stays until `MAX_AGE`.
         let is_recent = *self.is_urgent.borrow_and_update();
         if let Known::Yes(api) = self.reader.kube() {
-            match api.list_local_claims().await {
+            let source = if is_recent { NodeSource::Api } else { NodeSource::Cache };
+            match list_local_claims(&api, source).await {
                 Ok(list) => output.publish(Some(Arc::new(ClaimList { is_recent, ..list }))),
                 Err(error) => {
                     tracing::warn!(error = %chain(&error), "the volumes were not listed");

@@ -11,6 +11,7 @@ use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
 use muster_core::feature::View;
 use muster_kube::pools::{NodeUpdate, is_new, list_differences, list_weakened};
+use muster_kube::taints::Surroundings;
 use muster_kube::{KubeError, NodeInfo};
 use muster_policies::node_pools::{NodePools, UpdateNodes, has_cluster_pools};
 use tokio::sync::watch;
@@ -20,7 +21,7 @@ use muster_daemon::engine::context::{Context, Controls};
 use muster_daemon::engine::driver::{Driver, Launch, Tick};
 use muster_daemon::engine::tasks::{Output, Probe, Sensor};
 
-/// The list of Nodes is long in a large cluster, so each Node adds to the interval.
+/// Each search goes through all Nodes, so each Node adds to the interval.
 const INTERVAL: Duration = Duration::from_secs(5);
 const INTERVAL_PER_NODE: Duration = Duration::from_millis(250);
 const LONGEST_INTERVAL: Duration = Duration::from_secs(60);
@@ -59,7 +60,8 @@ impl Search {
     /// Publishes the names of the outdated Nodes, and returns the interval until the next search.
     async fn publish_outdated(&self, output: &Output<Vec<String>>) -> anyhow::Result<Duration> {
         let api = self.reader.kube().required(NO_ADMIN_CERTIFICATE)?;
-        let (nodes, mut surroundings) = api.survey_nodes().await?;
+        let nodes = api.watched_nodes_as_written().await?;
+        let mut surroundings = Surroundings::of(&nodes);
         let wanted = self.wanted.borrow().clone();
 
         let updates = nodes.iter().filter_map(|node| Some((&node.name, wanted.for_node(node)?)));
@@ -157,7 +159,8 @@ impl Driver for PoolDriver {
         let wanted = self.wanted.borrow().clone();
         let work = async move {
             let api = writer.kube().required(NO_ADMIN_CERTIFICATE)?;
-            let (nodes, mut surroundings) = api.survey_nodes().await?;
+            let nodes = api.all_nodes_as_written().await?;
+            let mut surroundings = Surroundings::of(&nodes);
             // One Node that refuses must not hold up the others.
             let mut outcome = Ok(());
             for node in &nodes {

@@ -6,6 +6,8 @@ use muster_config::{can_be_flag, is_flag};
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::token::{TokenFile, TokenForm, check_password, full_server_token};
 use muster_core::types::{Known, NodeReady, Secret, Sha256, Unread};
+use muster_kube::NodeInfo;
+use muster_kube::objects::Object as _;
 use muster_sys::edge::http::HttpResponse;
 use muster_sys::edge::systemd::parse_show;
 use muster_sys::fuzz::checks::{check_line, check_quotes_nothing};
@@ -169,7 +171,7 @@ pub fn answers(data: &[u8]) {
             let answer = HttpResponse { status: 503, body: body.to_vec(), ..HttpResponse::default() };
             unread(format!("{}: {}", answer.status, answer.excerpt()));
         }
-        2 => match serde_json::from_slice::<muster_kube::NodeInfo>(body) {
+        2 => match NodeInfo::parse(body) {
             Ok(node) => {
                 if let Known::Yes(NodeReady::Unheard(reason)) = &node.ready {
                     check_line(reason, LONGEST);
@@ -178,11 +180,8 @@ pub fn answers(data: &[u8]) {
             }
             Err(error) => unread(error.to_string()),
         },
-        3 => match muster_kube::read_page::<muster_kube::NodeInfo>(body) {
-            Ok((_, more)) => {
-                let plain = |b: u8| b.is_ascii_alphanumeric() || b"-._~%".contains(&b);
-                assert!(more.is_none_or(|more| !more.is_empty() && more.bytes().all(plain)));
-            }
+        3 => match NodeInfo::parse_page(body) {
+            Ok(page) => assert!(page.next.is_none_or(|token| !token.is_empty())),
             Err(error) => unread(error.to_string()),
         },
         4 => {

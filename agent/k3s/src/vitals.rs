@@ -1,16 +1,11 @@
-//! Reads the health of the local k3s: etcd's size, disk latency, leader and alarms, and the `kube-system`
-//! workloads.
+//! Reads the health of the local k3s: etcd's size, disk latency, leader and alarms.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use muster_core::types::{Known, brief, try_yes};
-use muster_kube::KubeReader;
-use muster_kube::objects::pod::Pod;
-use muster_kube::objects::{List, Object};
+use muster_core::types::Known;
 use muster_sys::edge::http::{Http, HttpRequest};
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// etcd's metrics are about a tenth of this size.
@@ -132,42 +127,6 @@ impl EtcdState {
     }
 }
 
-/// A workload that lacks pods.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct UnreadyWorkload {
-    /// Its name for kubectl, such as `deployment/coredns`.
-    pub name: String,
-    /// How many pods are not there or not ready.
-    pub unready_pods: u64,
-    /// Kubernetes's reason, such as an image that cannot be pulled.
-    pub cause: Option<String>,
-}
-
-/// The workloads in a list response that lack pods. A running `helm-install-` Job counts, too, because an add-on
-/// such as Traefik has no other workload until it is installed.
-pub fn parse_unready_workloads(kind: &str, body: &[u8]) -> Result<Vec<UnreadyWorkload>, serde_json::Error> {
-    #[derive(Default, Deserialize)]
-    #[serde(default, rename_all = "camelCase")]
-    struct Status {
-        unavailable_replicas: u64,
-        number_unavailable: u64,
-        active: u64,
-    }
-    let list: List<Object<IgnoredAny, Status>> = serde_json::from_slice(body)?;
-
-    let mut workloads = Vec::new();
-    for Object { metadata, status, .. } in list.items {
-        let is_relevant = kind != "job" || metadata.name.starts_with("helm-install-");
-        // Each kind has only one of these three fields, and the others are 0.
-        let unready_pods = status.unavailable_replicas.max(status.number_unavailable).max(status.active);
-        if is_relevant && unready_pods > 0 {
-            let name = format!("{kind}/{}", metadata.name);
-            workloads.push(UnreadyWorkload { name, unready_pods, cause: None });
-        }
-    }
-    Ok(workloads)
-}
-
 /// Fetches etcd's metrics, which k3s serves only on loopback.
 pub async fn etcd_metrics(http: &Http, loopback: IpAddr) -> Known<EtcdMetrics> {
     let url = format!("http://{}/metrics", SocketAddr::new(loopback, 2381));
@@ -179,47 +138,6 @@ pub async fn etcd_metrics(http: &Http, loopback: IpAddr) -> Known<EtcdMetrics> {
         Ok(answer) => Known::unknown(url, format!("{}: {}", answer.status, answer.excerpt())),
         Err(error) => Known::unknown(url, error.to_string()),
     }
-}
-
-/// The workloads of `kube-system` that lack pods.
-pub async fn list_unready_system_workloads(api: &KubeReader<'_>) -> Known<Vec<UnreadyWorkload>> {
-    let mut workloads = Vec::new();
-    for (group, kind) in [("apps", "deployment"), ("apps", "daemonset"), ("batch", "job")] {
-        let path = format!("/apis/{group}/v1/namespaces/kube-system/{kind}s?limit=500");
-        let answer = try_yes!(Known::of_result(path.clone(), api.get(&path, MAX_METRICS_BYTES).await));
-        let unready = match answer.status {
-            200 => try_yes!(Known::of_result(path, parse_unready_workloads(kind, &answer.body))),
-            404 => continue,
-            other => return Known::unknown(path, other.to_string()),
-        };
-        workloads.extend(unready);
-    }
-    if !workloads.is_empty()
-        && let Ok(pods) =
-            api.get("/api/v1/namespaces/kube-system/pods?resourceVersion=0", MAX_METRICS_BYTES).await
-    {
-        workloads.iter_mut().for_each(|workload| workload.cause = find_cause(&workload.name, &pods.body));
-    }
-    workloads.sort();
-    Known::Yes(workloads)
-}
-
-/// Why a pod of this workload does not run: a container's waiting reason, or why the pod is not scheduled.
-fn find_cause(workload: &str, pods: &[u8]) -> Option<String> {
-    let list: List<Pod> = serde_json::from_slice(pods).ok()?;
-    let pod_prefix = format!("{}-", workload.split_once('/')?.1);
-    list.items.iter().filter(|pod| pod.metadata.name.starts_with(&pod_prefix)).find_map(|pod| {
-        let waiting = pod.list_waits().map(|state| (&state.reason, &state.message));
-        let unscheduled =
-            pod.status.conditions.find("PodScheduled").map(|state| (&state.reason, &state.message));
-        waiting.chain(unscheduled).find_map(|(reason, message)| {
-            let reason = reason.as_deref()?;
-            Some(match message {
-                Some(message) => brief(&format!("{reason}: {message}")),
-                None => brief(reason),
-            })
-        })
-    })
 }
 
 #[cfg(test)]
@@ -241,23 +159,6 @@ etcd_cluster_version{cluster_version=\"3.6\"} 1
 etcd_cluster_version{cluster_version=\"3.0\"} 0
 go_goroutines 99
 ";
-
-    #[test]
-    fn a_workload_without_a_pod_gets_the_reason_of_its_own_pod() {
-        let waits = |name: &str, reason: &str| {
-            let state = serde_json::json!({ "waiting": { "reason": reason, "message": "not found" } });
-            let metadata =
-                serde_json::json!({ "name": name, "namespace": "n", "uid": "u", "resourceVersion": "1" });
-            serde_json::json!({ "metadata": metadata, "status": { "containerStatuses": [{ "state": state }] } })
-        };
-        let pods =
-            serde_json::json!({ "items": [waits("other-1", "Error"), waits("coredns-1", "ErrImagePull")] });
-        let of = |workload| find_cause(workload, pods.to_string().as_bytes());
-        assert_eq!(
-            (of("deployment/coredns").as_deref(), of("deployment/none")),
-            (Some("ErrImagePull: not found"), None)
-        );
-    }
 
     #[test]
     fn etcds_metrics_are_read_as_go_prints_them() {
@@ -303,28 +204,5 @@ go_goroutines 99
         let alone = br#"{"header":{},"errors":["etcdserver: no leader"]}"#;
         assert_eq!(EtcdState::parse(alone), Some(EtcdState::default()));
         assert_eq!(EtcdState::parse(b"{}"), None);
-    }
-
-    #[test]
-    fn what_lacks_pods_is_named_as_kubectl_takes_it() {
-        let list = br#"{"items":[
-            {"metadata":{"name":"coredns","uid":"u","resourceVersion":"1"},"status":{"replicas":1,"unavailableReplicas":1}},
-            {"metadata":{"name":"metrics-server","uid":"u","resourceVersion":"1"},"status":{"replicas":1}},
-            {"metadata":{"name":"svclb","uid":"u","resourceVersion":"1"},"status":{"numberUnavailable":2}},
-            {"metadata":{"name":"new","uid":"u","resourceVersion":"1"}}]}"#;
-        let names: Vec<_> = parse_unready_workloads("deployment", list)
-            .unwrap()
-            .into_iter()
-            .map(|one| (one.name, one.unready_pods))
-            .collect();
-        assert_eq!(names, [("deployment/coredns".to_owned(), 1), ("deployment/svclb".to_owned(), 2)]);
-        assert!(parse_unready_workloads("deployment", b"{}").is_err());
-        let jobs = br#"{"items":[
-            {"metadata":{"name":"helm-install-traefik","uid":"u","resourceVersion":"1"},"status":{"active":1}},
-            {"metadata":{"name":"helm-install-traefik-crd","uid":"u","resourceVersion":"1"},"status":{"succeeded":1}},
-            {"metadata":{"name":"backup","uid":"u","resourceVersion":"1"},"status":{"active":1}}]}"#;
-        let names: Vec<_> =
-            parse_unready_workloads("job", jobs).unwrap().into_iter().map(|one| one.name).collect();
-        assert_eq!(names, ["job/helm-install-traefik"]);
     }
 }

@@ -1,38 +1,28 @@
 //! The ClusterRoleBinding from which administrators' kubeconfigs get their rights.
 
-use muster_sys::edge::http::WriteMode;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
+use serde_json::json;
 
-use crate::objects::Metadata;
-use crate::{KubeApi, KubeError, KubeReader};
+use crate::prelude::*;
 
-const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
 const RBAC: &str = "rbac.authorization.k8s.io";
 const ROLE: &str = "cluster-admin";
 pub const NAME: &str = "muster-admins";
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Binding {
-    metadata: Metadata,
-    role_ref: Value,
-    #[serde(default)]
-    subjects: Value,
-}
+pub struct Binding(ClusterRoleBinding);
 
 impl Binding {
     /// The group to which it grants `cluster-admin`. `None` if the binding is not as Muster writes it.
     pub fn group(&self) -> Option<&str> {
-        let [subject] = self.subjects.as_array()?.as_slice() else { return None };
-        let makes_group_admin = subject["kind"] == "Group" && self.role_ref["name"] == ROLE;
-        if makes_group_admin { subject["name"].as_str() } else { None }
+        let [subject] = self.0.subjects.as_deref()? else { return None };
+        let makes_group_admin = subject.kind == "Group" && self.0.role_ref.name == ROLE;
+        makes_group_admin.then_some(subject.name.as_str())
     }
 }
 
 impl KubeReader<'_> {
     pub async fn find_admin_binding(&self) -> Result<Option<Binding>, KubeError> {
-        self.find_object(&format!("{BINDINGS}/{NAME}")).await
+        Ok(self.get_opt(&Collection::all(), NAME).await?.map(Binding))
     }
 }
 
@@ -46,8 +36,7 @@ impl KubeApi<'_> {
             "roleRef": { "apiGroup": RBAC, "kind": "ClusterRole", "name": ROLE },
             "subjects": [{ "apiGroup": RBAC, "kind": "Group", "name": group }],
         });
-        let what = "the creation of the binding muster-admins";
-        match self.put(WriteMode::Create, BINDINGS, &binding, what).await {
+        match self.create(&Collection::<ClusterRoleBinding>::all(), &binding).await {
             Err(KubeError::Status { status: 409, .. }) => Ok(()),
             result => result,
         }
@@ -60,9 +49,9 @@ impl KubeApi<'_> {
             return Ok(());
         }
 
-        let what = "the deletion of the binding muster-admins";
+        let is_same = DeleteIf::HasUid(binding.0.metadata.uid());
         // 409 means that the UID differs: another server has already replaced the binding.
-        match self.delete(&format!("{BINDINGS}/{NAME}"), &binding.metadata.uid, what).await {
+        match self.delete(&Collection::<ClusterRoleBinding>::all(), NAME, is_same).await {
             Ok(_) | Err(KubeError::Status { status: 409, .. }) => Ok(()),
             Err(error) => Err(error),
         }

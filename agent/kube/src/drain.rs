@@ -8,18 +8,17 @@ mod operators;
 use std::time::Duration;
 
 use muster_core::types::labels::CORDONED;
-use muster_core::types::{brief, chain, url_encoded};
-use muster_sys::edge::clock;
-use muster_sys::edge::http::WriteMode;
+use muster_core::types::{brief, chain};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use self::operators::Operated;
-use super::objects::node::Node;
-use super::objects::{List, Refusal, pod};
-use super::{KubeApi, KubeError, KubeReader, message, says_not_found};
+use crate::client::EvictionMode;
+use crate::error::{describe_refusal, parse_status};
+use crate::objects::{pod, to_unix};
+use crate::prelude::*;
+use crate::{NodeInfo, says_not_found};
 
-const MAX_LIST_BYTES: usize = 16 * 1024 * 1024;
 pub const REFUSES_TO_EVICT: &str = "Kubernetes refuses to evict";
 /// How the API server begins its message when a budget or a webhook refuses an eviction.
 const DELIBERATE_REFUSALS: [&str; 2] = ["The disruption budget", "admission webhook"];
@@ -76,8 +75,8 @@ pub struct Pod {
     terminating: bool,
     /// Its PersistentVolumeClaims, as `namespace/name`.
     claims: Vec<String>,
-    /// When its grace period ends, in UTC, once Kubernetes reports that.
-    grace_ends_at: Option<String>,
+    /// When its grace period ends, once Kubernetes reports that.
+    grace_ends_unix: Option<i64>,
     /// Why its last eviction was not granted.
     refusal: Option<String>,
     operated: Option<Operated>,
@@ -100,9 +99,7 @@ pub fn refused_evictions(remaining: &[Pod]) -> Option<String> {
 
 /// A message about the evicted pods that are still within their grace period; `None` if there are none.
 pub fn stopping_pods(remaining: &[Pod], now_unix: i64) -> Option<String> {
-    // UTC timestamps compare correctly as text.
-    let stuck_before = clock::utc(now_unix - TEARDOWN_SECONDS);
-    let is_within_grace = |pod: &Pod| pod.grace_ends_at.as_ref().is_none_or(|at| *at > stuck_before);
+    let is_within_grace = |pod: &Pod| pod.grace_ends_unix.is_none_or(|at| at >= now_unix - TEARDOWN_SECONDS);
 
     let stopping = Vec::from_iter(remaining.iter().filter(|pod| pod.terminating && is_within_grace(pod)));
     name_pods(&stopping).map(|names| format!("the grace period of the pod {names} is not over"))
@@ -118,12 +115,6 @@ pub fn find_reboot_blocker(remaining: &[Pod]) -> Option<String> {
     }
 }
 
-#[derive(PartialEq)]
-enum EvictionMode {
-    DryRun,
-    Real,
-}
-
 /// The requests of a drain.
 trait DrainedNode {
     async fn cordon(&self) -> Result<(), KubeError>;
@@ -137,10 +128,9 @@ trait DrainedNode {
 }
 
 impl KubeReader<'_> {
-    pub(crate) async fn list_pods_on(&self, node: &str) -> Result<Vec<pod::Pod>, KubeError> {
-        let path = format!("/api/v1/pods?fieldSelector={}", url_encoded(&format!("spec.nodeName={node}")));
-        let pods: List<_> = self.read(&path, MAX_LIST_BYTES, &format!("the pods of node {node}")).await?;
-        Ok(pods.items)
+    /// A kubelet limits its pods, so this list is short.
+    pub async fn list_pods_on(&self, node: &str) -> Result<Vec<pod::Pod>, KubeError> {
+        self.list(&Collection::all(), &pod::on_node(node)).await
     }
 }
 
@@ -173,22 +163,17 @@ impl DrainedNode for ApiNode<'_> {
     }
 
     async fn evict(&self, pod: &Pod, mode: EvictionMode) -> Result<(), String> {
-        let query = if mode == EvictionMode::DryRun { "?dryRun=All" } else { "" };
-        let path = format!("/api/v1/namespaces/{}/pods/{}/eviction{query}", pod.namespace, pod.name);
-        let body = json!({
-            "apiVersion": "policy/v1", "kind": "Eviction",
-            "metadata": { "name": pod.name, "namespace": pod.namespace },
-            "deleteOptions": { "preconditions": { "uid": pod.uid } },
-        });
         let answer =
-            self.api.write(WriteMode::Create, &path, body.to_string().into_bytes(), 256 * 1024).await;
+            self.api.request_eviction(&pod.namespace, &pod.name, DeleteIf::HasUid(&pod.uid), mode).await;
         let answer = answer.map_err(|error| chain(&error))?;
         let is_gone = answer.status == 404 && says_not_found(&answer.body);
         if matches!(answer.status, 200..=202) || is_gone {
             return Ok(());
         }
         // Prefer the first cause to the message, because only the cause names the disruption budget.
-        Err(Refusal::parse(&answer.body).first_cause().map_or_else(|| message(&answer), brief))
+        let causes = parse_status(&answer.body).details.map(|details| details.causes).unwrap_or_default();
+        let first_cause = causes.first().filter(|cause| !cause.message.is_empty());
+        Err(first_cause.map_or_else(|| describe_refusal(&answer), |cause| brief(&cause.message)))
     }
 
     async fn find_last_longhorn_replica(&self, namespace: &str) -> Result<Option<String>, KubeError> {
@@ -296,9 +281,9 @@ async fn evict_all(node: &impl DrainedNode, remaining: &mut Vec<Pod>, kind: &Dra
 }
 
 /// The patch that cordons a Node. Its label records who cordoned it first, so that an operator's cordon can stay.
-fn build_cordon_patch(node: &Node) -> Value {
-    let earlier_author = node.metadata.label(CORDONED).unwrap_or("operator");
-    let by = if node.spec.unschedulable { earlier_author } else { "muster" };
+fn build_cordon_patch(node: &NodeInfo) -> Value {
+    let earlier_author = node.label(CORDONED).unwrap_or("operator");
+    let by = if node.is_unschedulable { earlier_author } else { "muster" };
     json!({ "spec": { "unschedulable": true }, "metadata": { "labels": { CORDONED: by } } })
 }
 
@@ -312,15 +297,15 @@ fn movable(pods: &[pod::Pod]) -> Vec<Pod> {
     pods.iter()
         .filter(should_move)
         .map(|pod| Pod {
-            namespace: pod.metadata.namespace.clone(),
-            name: pod.metadata.name.clone(),
-            uid: pod.metadata.uid.clone(),
+            namespace: pod.metadata.namespace().to_owned(),
+            name: pod.metadata.name().to_owned(),
+            uid: pod.metadata.uid().to_owned(),
             refusal: None,
             operated: Operated::recognize(&pod.metadata),
             controlled: pod.metadata.has_controller(),
             terminating: pod.metadata.is_deleted(),
-            claims: pod.list_claims().map(|name| format!("{}/{name}", pod.metadata.namespace)).collect(),
-            grace_ends_at: pod.metadata.deletion_timestamp.clone(),
+            claims: pod.list_claims().map(|name| format!("{}/{name}", pod.metadata.namespace())).collect(),
+            grace_ends_unix: to_unix(&pod.metadata.deletion_timestamp),
         })
         .collect()
 }

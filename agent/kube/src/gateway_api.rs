@@ -2,10 +2,10 @@
 //! that exist already (`takeOwnership` and `forceConflicts` in k3s's `manifests/gateway-api-crd.yaml`), and a
 //! rollback of k3s does not restore them.
 
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use muster_core::k3s::step::adds_gateway_api;
 
-use super::objects::Object;
-use super::{KubeError, KubeReader};
+use crate::prelude::*;
 
 /// The chart's name, which is also its name in `k3s.disable`.
 const CHART: &str = "gateway-api-crd";
@@ -30,9 +30,9 @@ pub fn describe_takeover(release: &str, crd: &str) -> String {
 impl KubeReader<'_> {
     /// The name of a Gateway API CRD that the user, and not k3s, has installed.
     pub async fn find_users_gateway_crd(&self) -> Result<Option<&'static str>, KubeError> {
+        let crds = Collection::<CustomResourceDefinition>::all().read_as();
         for name in CRDS {
-            let path = format!("/apis/apiextensions.k8s.io/v1/customresourcedefinitions/{name}");
-            if self.find_object(&path).await?.is_some_and(|crd| !is_installed_by_k3s(&crd)) {
+            if self.get_opt(&crds, name).await?.is_some_and(|crd| !is_installed_by_k3s(&crd)) {
                 return Ok(Some(name));
             }
         }
@@ -40,7 +40,7 @@ impl KubeReader<'_> {
     }
 }
 
-fn is_installed_by_k3s(crd: &Object) -> bool {
+fn is_installed_by_k3s(crd: &PartialObjectMeta) -> bool {
     let release = crd.metadata.annotation("meta.helm.sh/release-name").unwrap_or_default();
     K3S_CHARTS.contains(&release)
         && crd.metadata.annotation("meta.helm.sh/release-namespace") == Some("kube-system")

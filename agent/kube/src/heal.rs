@@ -5,60 +5,58 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::{Event, Volume};
 use muster_core::k3s::lease::LeaseSeen;
 use muster_core::types::labels::{CORDONED, DESTROYED, ORDER, OUT_OF_SERVICE};
 use muster_core::types::{Known, try_yes};
-use muster_sys::edge::http::WriteMode;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::objects::node::{Node, Taint};
-use super::objects::pod::{Pod, PodVolume};
-use super::objects::{List, Object, none_if_empty};
-use super::{KubeApi, KubeError, KubeReader, NodeInfo, refused};
+use crate::NodeInfo;
+use crate::objects::pod::Pod;
+use crate::objects::taint::Taint;
+use crate::prelude::*;
+use crate::secrets::system_secrets;
 
-const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
-
-/// Path of the Secret in which k3s keeps the hash of a node's password.
-fn password_path(node: &str) -> String {
-    format!("/api/v1/namespaces/kube-system/secrets/{}.node-password.k3s", node.to_lowercase())
+/// The name of the Secret in which k3s keeps the hash of a node's password.
+fn name_password(node: &str) -> String {
+    format!("{}.node-password.k3s", node.to_lowercase())
 }
 
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "camelCase", default)]
-struct LeaseSpec {
-    #[serde(deserialize_with = "none_if_empty")]
-    holder_identity: Option<String>,
-    renew_time: Option<String>,
-    lease_transitions: Option<u64>,
+/// Each kubelet renews the Lease with the name of its Node.
+pub fn kubelet_leases() -> Collection<Lease> {
+    Collection::within("kube-node-lease")
 }
 
 impl KubeReader<'_> {
     /// Reads a Lease of Muster's. Absent only when the API reports that there is none.
     pub async fn lease(&self, name: &str) -> Known<LeaseSeen> {
-        let what = format!("the Lease kube-system/{name}");
-        let object: Object<LeaseSpec> =
-            try_yes!(self.find(&format!("{LEASES}/{name}"), 256 * 1024, what).await);
+        let lease = try_yes!(self.find(&Collection::<Lease>::in_system(), name).await);
+        let spec = lease.spec.unwrap_or_default();
         Known::Yes(LeaseSeen {
-            holder: object.spec.holder_identity,
-            renewed: object.spec.renew_time,
-            transitions: object.spec.lease_transitions.unwrap_or_default(),
-            version: object.metadata.resource_version,
+            holder: spec.holder_identity.filter(|holder| !holder.is_empty()),
+            renewed: spec.renew_time.map(|time| time.0.to_string()),
+            transitions: spec.lease_transitions.and_then(|count| count.try_into().ok()).unwrap_or_default(),
+            version: lease.metadata.version().to_owned(),
         })
     }
 
     /// The uid of the Secret with a node's password; absent only when the API reports that there is none. Its
     /// content is not read.
     pub async fn node_password(&self, node: &str) -> Known<String> {
-        let what = format!("the password of node {node}");
-        self.find::<Object>(&password_path(node), 256 * 1024, what).await.map(|secret| secret.metadata.uid)
+        self.find(&system_secrets(), &name_password(node))
+            .await
+            .map(|secret| secret.metadata.uid().to_owned())
     }
 
     /// The version of each kubelet's Lease, by the name of its Node.
     pub async fn list_kubelet_leases(&self) -> Result<BTreeMap<String, String>, KubeError> {
-        let path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
-        let list: List<Object> = self.read(path, 16 * 1024 * 1024, "the kubelets' Leases").await?;
-        Ok(list.items.into_iter().map(|item| (item.metadata.name, item.metadata.resource_version)).collect())
+        let to_version = |lease: Lease| lease.metadata.name.zip(lease.metadata.resource_version);
+        Ok(self
+            .list_reduced(&kubelet_leases(), &ListParams::default(), to_version)
+            .await?
+            .into_iter()
+            .collect())
     }
 
     /// Whether a volume is attached to a Node, or one of its pods uses one. True if the pods cannot be read.
@@ -77,11 +75,6 @@ impl KubeReader<'_> {
 }
 
 impl KubeApi<'_> {
-    pub async fn put(&self, write: WriteMode, path: &str, body: &Value, what: &str) -> Result<(), KubeError> {
-        let answer = self.write(write, path, body.to_string().into_bytes(), 1024 * 1024).await?;
-        if matches!(answer.status, 200..=202) { Ok(()) } else { Err(refused(what, &answer)) }
-    }
-
     /// Creates the Lease, or overwrites the version `previous`. `now` is the wall clock in Kubernetes's format, and is
     /// never compared with another machine's. An empty `holder` releases the Lease at once.
     ///
@@ -108,10 +101,10 @@ impl KubeApi<'_> {
                 "leaseDurationSeconds": duration.as_secs(),
             }
         });
-        let what = format!("the Lease kube-system/{name}");
+        let leases = Collection::<Lease>::in_system();
         match previous {
-            None => self.put(WriteMode::Create, LEASES, &body, &what).await,
-            Some(_) => self.put(WriteMode::Replace, &format!("{LEASES}/{name}"), &body, &what).await,
+            None => self.create(&leases, &body).await,
+            Some(_) => self.replace(&leases, name, &body).await,
         }
     }
 
@@ -121,22 +114,17 @@ impl KubeApi<'_> {
     /// # Errors
     /// When the API refused (409: the Secret has another uid now), or when the outcome is unknown.
     pub async fn delete_node_password(&self, node: &str, uid: &str) -> Result<bool, KubeError> {
-        self.delete(&password_path(node), uid, &format!("the deletion of the password of node {node}")).await
+        self.delete(&system_secrets(), &name_password(node), DeleteIf::HasUid(uid)).await
     }
 
-    /// Applies a merge patch to a Node. With a `uid`, it fails if another Node has taken the name.
-    pub async fn merge_node(
-        &self,
-        name: &str,
-        mut fields: Value,
-        uid: Option<&str>,
-    ) -> Result<(), KubeError> {
-        if let Some(uid) = uid {
-            // The API refuses a patch that would change the uid.
-            fields["metadata"]["uid"] = json!(uid);
-        }
-        let what = format!("the change of node {name}");
-        self.put(WriteMode::Merge, &format!("/api/v1/nodes/{name}"), &fields, &what).await
+    /// Creates an Event in the namespace `default`, where Kubernetes keeps those about Nodes.
+    pub async fn create_node_event(&self, event: &Value) -> Result<(), KubeError> {
+        self.create(&Collection::<Event>::within("default"), event).await
+    }
+
+    /// Applies a strategic merge patch to a Node's status, which keeps the conditions that it does not name.
+    pub async fn patch_node_conditions(&self, name: &str, patch: &Value) -> Result<(), KubeError> {
+        self.patch_status(&NodeInfo::collection(), name, Patch::Strategic(patch)).await
     }
 
     /// Writes the condition that Kubernetes's node controller writes when a kubelet has been silent for too long.
@@ -149,9 +137,7 @@ impl KubeApi<'_> {
             "lastTransitionTime": now,
         });
         let patch = json!({ "metadata": { "uid": uid }, "status": { "conditions": [condition] } });
-
-        let path = format!("/api/v1/nodes/{name}/status");
-        self.put(WriteMode::StrategicMerge, &path, &patch, &format!("the status of node {name}")).await
+        self.patch_node_conditions(name, &patch).await
     }
 
     /// Adds (if the machine is `gone`) or removes the out-of-service taint and Muster's label `DESTROYED`. It fails if
@@ -170,43 +156,46 @@ impl KubeApi<'_> {
         &self,
         name: &str,
         uid: &str,
-        patch: impl FnOnce(&Node) -> Value,
+        patch: impl FnOnce(&NodeInfo) -> Value,
     ) -> Result<(), KubeError> {
-        let node: Node =
-            self.read(&format!("/api/v1/nodes/{name}"), 1024 * 1024, &format!("node {name}")).await?;
+        let node = self.get(&NodeInfo::collection(), name).await?;
         self.merge_node(name, patch(&node), Some(uid)).await
     }
 }
 
 fn uses_storage(pod: &Pod) -> bool {
-    /// The kinds of volumes to which no pod on another machine can write.
-    const UNSHARED_KINDS: [&str; 7] =
-        ["configMap", "secret", "projected", "downwardAPI", "emptyDir", "hostPath", "image"];
-
-    let is_unshared =
-        |volume: &PodVolume| UNSHARED_KINDS.iter().any(|kind| volume.other_fields.contains_key(*kind));
-    !pod.spec.volumes.iter().all(is_unshared)
+    // No pod on another machine can write to volumes of these kinds.
+    let is_unshared = |volume: &Volume| {
+        volume.config_map.is_some()
+            || volume.secret.is_some()
+            || volume.projected.is_some()
+            || volume.downward_api.is_some()
+            || volume.empty_dir.is_some()
+            || volume.host_path.is_some()
+            || volume.image.is_some()
+    };
+    !pod.list_volumes().all(is_unshared)
 }
 
 /// The patch that removes Muster's order and cordon. An operator's cordon stays.
-fn build_uncordon_patch(node: &Node) -> Value {
+fn build_uncordon_patch(node: &NodeInfo) -> Value {
     let mut patch = json!({ "metadata": { "labels": { ORDER: null, CORDONED: null } } });
-    if node.metadata.label(CORDONED) == Some("muster") {
+    if node.label(CORDONED) == Some("muster") {
         patch["spec"] = json!({ "unschedulable": null });
     }
     patch
 }
 
 /// The patch for a Node whose machine is permanently gone, or is back.
-fn build_out_of_service_patch(node: &Node, gone: bool) -> Value {
-    let mut taints = node.spec.taints.clone();
+fn build_out_of_service_patch(node: &NodeInfo, gone: bool) -> Value {
+    let mut taints = node.taints.clone();
     taints.retain(|taint| taint.key != OUT_OF_SERVICE);
     if gone {
         taints.push(Taint::new(OUT_OF_SERVICE, Some("nodeshutdown"), "NoExecute"));
     }
     json!({
         "metadata": {
-            "resourceVersion": node.metadata.resource_version,
+            "resourceVersion": node.resource_version,
             "labels": { DESTROYED: gone.then_some("true") },
         },
         "spec": { "taints": taints }

@@ -1,23 +1,24 @@
 //! The ConfigMap that lists the kubeconfigs that Muster has issued. Each has a key of its own, so that concurrent
 //! writers need no lock.
 
+use k8s_openapi::api::core::v1::ConfigMap;
 use muster_core::identity::issued::{IssuedKubeconfig, IssuedKubeconfigs};
-use muster_sys::edge::http::WriteMode;
 use serde_json::{Map, Value, json};
 
-use crate::objects::DataObject;
-use crate::{KubeApi, KubeError, KubeReader};
+use crate::prelude::*;
 
-const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 const NAME: &str = "muster-kubeconfigs";
-const WHAT: &str = "a write of the ConfigMap muster-kubeconfigs";
 
 impl KubeReader<'_> {
     /// Skips entries that cannot be read. A server that knows their kubeconfigs writes them again.
     pub async fn read_issued_kubeconfigs(&self) -> Result<IssuedKubeconfigs, KubeError> {
-        let object: DataObject =
-            self.find_object(&format!("{CONFIG_MAPS}/{NAME}")).await?.unwrap_or_default();
-        Ok(object.data.values().filter_map(|text| serde_json::from_str(text).ok()).collect())
+        let object = self.get_opt(&Collection::<ConfigMap>::in_system(), NAME).await?.unwrap_or_default();
+        Ok(object
+            .data
+            .unwrap_or_default()
+            .values()
+            .filter_map(|text| serde_json::from_str(text).ok())
+            .collect())
     }
 }
 
@@ -32,7 +33,7 @@ impl KubeApi<'_> {
 
         let metadata = json!({ "name": NAME, "namespace": "kube-system" });
         let object = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data });
-        match self.put(WriteMode::Create, CONFIG_MAPS, &object, WHAT).await {
+        match self.create(&Collection::<ConfigMap>::in_system(), &object).await {
             // Another writer has just created it.
             Err(KubeError::Status { status: 409, .. }) => self.patch_kubeconfigs(&data).await,
             result => result,
@@ -44,6 +45,6 @@ impl KubeApi<'_> {
     }
 
     async fn patch_kubeconfigs(&self, data: &Map<String, Value>) -> Result<(), KubeError> {
-        self.put(WriteMode::Merge, &format!("{CONFIG_MAPS}/{NAME}"), &json!({ "data": data }), WHAT).await
+        self.merge(&Collection::<ConfigMap>::in_system(), NAME, &json!({ "data": data })).await
     }
 }

@@ -2,25 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
-
-use super::objects::Object;
-use super::{KubeError, KubeReader};
-
-const ADD_ONS: &str = "/apis/k3s.cattle.io/v1/namespaces/kube-system/addons";
-
-#[derive(Default, Deserialize)]
-struct AddOnSpec {
-    checksum: Option<String>,
-}
+use crate::prelude::*;
 
 impl KubeReader<'_> {
     /// The SHA-256 of each manifest as k3s has last applied it, by the name of its Addon.
     pub async fn read_applied_checksums(&self) -> Result<BTreeMap<String, String>, KubeError> {
-        let add_ons: Vec<Object<AddOnSpec>> = self.read_all(ADD_ONS).await?;
-        Ok(add_ons
-            .into_iter()
-            .filter_map(|add_on| Some((add_on.metadata.name, add_on.spec.checksum?)))
-            .collect())
+        let add_ons = Collection::custom("k3s.cattle.io/v1", "Addon", Some(SYSTEM_NAMESPACE));
+        let to_checksum = |add_on: DynamicObject| {
+            Some((add_on.metadata.name?, add_on.data["spec"]["checksum"].as_str()?.to_owned()))
+        };
+        Ok(self.list_reduced(&add_ons, &ListParams::default(), to_checksum).await?.into_iter().collect())
     }
 }

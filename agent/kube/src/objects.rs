@@ -1,195 +1,255 @@
-//! The objects of the Kubernetes API, with the fields that Muster reads.
-//!
-//! A field that the API always writes is required, so an object without it cannot be read. A text that the API
-//! may omit is an `Option`. It omits empty lists, `false` and most zeros, so those have defaults.
+//! Parses the API's objects into the types of `k8s-openapi`. Nearly all of their fields are optional, so the
+//! submodules add accessors.
 
-pub mod deployment;
-pub mod node;
 pub mod pod;
 pub mod scheduling;
-pub mod selector;
-#[cfg(test)]
-pub(crate) mod testing;
+pub mod taint;
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used, reason = "it is for tests")]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 pub mod volume;
 
+use std::any::TypeId;
 use std::collections::BTreeMap;
 
-use serde::de::IgnoredAny;
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
+use k8s_openapi::api::autoscaling::v1::HorizontalPodAutoscaler;
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::{
+    ConfigMap, Endpoints, Event, Node, PersistentVolume, PersistentVolumeClaim, Pod, Service,
+};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, OwnerReference, Time};
+use k8s_openapi::jiff::Timestamp;
+use kube::Resource;
+use kube::core::{
+    DynamicObject, NamespaceResourceScope, ObjectList, ObjectMeta, PartialObjectMeta, Selector,
+    SelectorExt as _,
+};
+use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 pub type Labels = BTreeMap<String, String>;
 
-#[derive(Deserialize)]
-pub struct List<T> {
-    pub items: Vec<T>,
-    #[serde(default)]
-    pub metadata: ListMetadata,
+/// A type as which the API's objects can be read. Its functions are not generic, so the large deserialisers are
+/// compiled once, in this crate.
+pub trait Object: Sized {
+    /// Objects per request, to keep memory small.
+    const PAGE_SIZE: u32 = 250;
+
+    fn parse(json: &[u8]) -> serde_json::Result<Self>;
+    fn parse_page(json: &[u8]) -> serde_json::Result<Page<Self>>;
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct ListMetadata {
-    #[serde(rename = "continue")]
-    continue_token: Option<String>,
-    pub remaining_item_count: usize,
+pub struct Page<K> {
+    pub items: Vec<K>,
+    /// The token for the next page.
+    pub next: Option<String>,
+    /// How many objects the later pages have. The API counts them only for a list without a selector.
+    pub(crate) remaining: Option<usize>,
+    pub(crate) version: Option<String>,
 }
 
-impl ListMetadata {
-    /// The token for the next page. A complete list of custom resources has an empty one.
-    pub fn next_page(&self) -> Option<&str> {
-        self.continue_token.as_deref().filter(|token| !token.is_empty())
+impl<K> Page<K> {
+    fn parse(json: &[u8]) -> serde_json::Result<Self>
+    where
+        K: DeserializeOwned + Clone,
+    {
+        let ObjectList { items, metadata, .. } = parse_json(json)?;
+        Ok(Self {
+            items,
+            // A complete list of custom resources has an empty token.
+            next: metadata.continue_.filter(|token| !token.is_empty()),
+            remaining: metadata.remaining_item_count.and_then(|count| count.try_into().ok()),
+            version: metadata.resource_version,
+        })
+    }
+
+    pub(crate) fn map<T>(self, convert: impl FnMut(K) -> T) -> Page<T> {
+        let Self { items, next, remaining, version } = self;
+        Page { items: items.into_iter().map(convert).collect(), next, remaining, version }
     }
 }
 
-/// Any object of the API. A part whose type is `IgnoredAny` is skipped.
-#[derive(Deserialize)]
-pub struct Object<Spec = IgnoredAny, Status = IgnoredAny, Meta = Metadata> {
-    pub metadata: Meta,
-    #[serde(default)]
-    pub spec: Spec,
-    #[serde(default)]
-    pub status: Status,
+/// An object with the identity that the API gives to everything it stores. The libraries alone would read `{}` as a
+/// Node. Its `managedFields` take most of its memory, so they are dropped unless `WITH_MANAGERS`.
+#[derive(Clone)]
+struct Stored<K, const WITH_MANAGERS: bool>(K);
+
+impl<'de, K, const WITH_MANAGERS: bool> Deserialize<'de> for Stored<K, WITH_MANAGERS>
+where
+    K: Deserialize<'de> + Resource<Scope: 'static>,
+{
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let mut object = K::deserialize(from)?;
+        let metadata = object.meta_mut();
+        let is_namespaced = TypeId::of::<K::Scope>() == TypeId::of::<NamespaceResourceScope>();
+        let identity = [&metadata.name, &metadata.uid, &metadata.resource_version];
+        if identity.contains(&&None) || (is_namespaced && metadata.namespace.is_none()) {
+            return Err(D::Error::custom("an object lacks its name, namespace, uid or resourceVersion"));
+        }
+        if !WITH_MANAGERS {
+            metadata.managed_fields = None;
+        }
+        Ok(Self(object))
+    }
 }
 
-/// The metadata of an object that must have a namespace.
-pub type Namespaced = Metadata<String>;
-/// As `Namespaced`, with `managedFields`. Those are large, so other objects skip them.
-pub type Managed = Metadata<String, Vec<FieldManager>>;
+type Lean<K> = Stored<K, false>;
+type WithManagers<K> = Stored<K, true>;
 
-/// An object's metadata. The type parameters make the namespace required, and choose whether to read `managedFields`.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Metadata<Namespace = Option<String>, Managers = IgnoredAny> {
-    pub name: String,
-    pub namespace: Namespace,
-    pub uid: String,
-    pub resource_version: String,
-    pub generation: Option<i64>,
-    #[serde(default, deserialize_with = "empty_if_null")]
-    pub labels: Labels,
-    #[serde(default, deserialize_with = "empty_if_null")]
-    pub annotations: BTreeMap<String, String>,
-    #[serde(default, deserialize_with = "empty_if_null")]
-    pub owner_references: Vec<Owner>,
-    pub creation_timestamp: Option<String>,
-    pub deletion_timestamp: Option<String>,
-    pub deletion_grace_period_seconds: Option<i64>,
-    #[serde(default)]
-    pub managed_fields: Managers,
+macro_rules! objects {
+    ($form:ident, pages of $size:literal: $($kind:ty),+) => {$(
+        impl Object for $kind {
+            const PAGE_SIZE: u32 = $size;
+
+            fn parse(json: &[u8]) -> serde_json::Result<Self> {
+                parse_json(json).map(|stored: $form<Self>| stored.0)
+            }
+
+            fn parse_page(json: &[u8]) -> serde_json::Result<Page<Self>> {
+                Ok(Page::<$form<Self>>::parse(json)?.map(|stored| stored.0))
+            }
+        }
+    )+};
 }
 
-impl<Namespace, Managers> Metadata<Namespace, Managers> {
-    pub fn label(&self, key: &str) -> Option<&str> {
-        self.labels.get(key).map(String::as_str)
+objects!(Lean, pages of 50: Node, Pod, DaemonSet, Job);
+objects!(Lean, pages of 250: ConfigMap, Endpoints, Event, PersistentVolume, PersistentVolumeClaim, Service);
+objects!(Lean, pages of 250: ClusterRole, ClusterRoleBinding, Role, RoleBinding);
+objects!(Lean, pages of 250: HorizontalPodAutoscaler, NetworkPolicy, PodDisruptionBudget);
+objects!(Lean, pages of 500: Lease, PartialObjectMeta);
+objects!(WithManagers, pages of 50: Deployment, DynamicObject);
+
+impl Object for Value {
+    fn parse(json: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(json)
     }
 
-    pub fn annotation(&self, key: &str) -> Option<&str> {
-        self.annotations.get(key).map(String::as_str)
+    fn parse_page(json: &[u8]) -> serde_json::Result<Page<Self>> {
+        Page::parse(json)
+    }
+}
+
+/// For objects that are only counted.
+impl Object for IgnoredAny {
+    fn parse(json: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(json)
     }
 
-    pub fn is_deleted(&self) -> bool {
+    fn parse_page(json: &[u8]) -> serde_json::Result<Page<Self>> {
+        Page::parse(json)
+    }
+}
+
+/// The API stores later times than `k8s-openapi` can hold. One such time, which any kubelet can write into its status,
+/// must not make a whole list unreadable.
+fn parse_json<T: DeserializeOwned>(json: &[u8]) -> serde_json::Result<T> {
+    serde_json::from_slice(json).or_else(|_| {
+        let mut raw = serde_json::from_slice(json)?;
+        cap_times(&mut raw);
+        serde_json::from_slice(&serde_json::to_vec(&raw)?)
+    })
+}
+
+fn cap_times(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(cap_times),
+        Value::Object(fields) => {
+            for (key, field) in fields {
+                let is_time = ["Time", "Timestamp", "At", "timeAdded"].iter().any(|end| key.ends_with(end));
+                match field {
+                    Value::String(text)
+                        if is_time && text.ends_with('Z') && text.parse::<Timestamp>().is_err() =>
+                    {
+                        *text = "9999-01-01T00:00:00Z".to_owned();
+                    }
+                    _ => cap_times(field),
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+/// In seconds since 1970.
+pub fn to_unix(time: &Option<Time>) -> Option<i64> {
+    time.as_ref().map(|time| time.0.as_second())
+}
+
+/// A selector that cannot be evaluated selects nothing.
+pub fn selects(selector: &LabelSelector, labels: &Labels) -> bool {
+    Selector::try_from(selector.clone()).is_ok_and(|selector| selector.matches(labels))
+}
+
+pub trait MetaExt {
+    fn name(&self) -> &str;
+    /// Empty for an object without one.
+    fn namespace(&self) -> &str;
+    fn uid(&self) -> &str;
+    /// Its `resourceVersion`.
+    fn version(&self) -> &str;
+    fn label(&self, key: &str) -> Option<&str>;
+    fn annotation(&self, key: &str) -> Option<&str>;
+    fn owners(&self) -> &[OwnerReference];
+    fn is_deleted(&self) -> bool;
+    /// False if it is unknown when the object was created.
+    fn was_created_before(&self, unix: i64) -> bool;
+
+    /// `NAMESPACE/NAME`.
+    fn full_name(&self) -> String {
+        format!("{}/{}", self.namespace(), self.name())
+    }
+
+    fn has_controller(&self) -> bool {
+        self.owners().iter().any(|owner| owner.controller == Some(true))
+    }
+
+    fn find_owner(&self, kind: &str) -> Option<&OwnerReference> {
+        self.owners().iter().find(|owner| owner.kind == kind)
+    }
+}
+
+impl MetaExt for ObjectMeta {
+    fn name(&self) -> &str {
+        self.name.as_deref().unwrap_or_default()
+    }
+
+    fn namespace(&self) -> &str {
+        self.namespace.as_deref().unwrap_or_default()
+    }
+
+    fn uid(&self) -> &str {
+        self.uid.as_deref().unwrap_or_default()
+    }
+
+    fn version(&self) -> &str {
+        self.resource_version.as_deref().unwrap_or_default()
+    }
+
+    fn label(&self, key: &str) -> Option<&str> {
+        self.labels.as_ref()?.get(key).map(String::as_str)
+    }
+
+    fn annotation(&self, key: &str) -> Option<&str> {
+        self.annotations.as_ref()?.get(key).map(String::as_str)
+    }
+
+    fn owners(&self) -> &[OwnerReference] {
+        self.owner_references.as_deref().unwrap_or_default()
+    }
+
+    fn is_deleted(&self) -> bool {
         self.deletion_timestamp.is_some()
     }
 
-    pub fn has_controller(&self) -> bool {
-        self.owner_references.iter().any(|owner| owner.controller)
+    fn was_created_before(&self, unix: i64) -> bool {
+        to_unix(&self.creation_timestamp).is_some_and(|created| created < unix)
     }
-
-    pub fn find_owner(&self, kind: &str) -> Option<&Owner> {
-        self.owner_references.iter().find(|owner| owner.kind == kind)
-    }
-}
-
-#[derive(Deserialize)]
-pub struct Owner {
-    pub kind: String,
-    pub name: String,
-    #[serde(default)]
-    pub controller: bool,
-}
-
-#[derive(Deserialize)]
-pub struct FieldManager {
-    pub manager: Option<String>,
-    #[serde(default, rename = "fieldsV1")]
-    pub fields: Value,
-}
-
-#[derive(Deserialize)]
-pub struct Condition {
-    #[serde(rename = "type")]
-    pub kind: String,
-    pub status: String,
-    pub reason: Option<String>,
-    pub message: Option<String>,
-    #[serde(rename = "lastHeartbeatTime")]
-    pub reported: Option<String>,
-    #[serde(rename = "lastTransitionTime")]
-    pub changed: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-pub struct Conditions(pub Vec<Condition>);
-
-impl Conditions {
-    pub fn find(&self, kind: &str) -> Option<&Condition> {
-        self.0.iter().find(|condition| condition.kind == kind)
-    }
-
-    pub fn is_ready(&self) -> bool {
-        self.find("Ready").is_some_and(|condition| condition.status == "True")
-    }
-}
-
-/// A ConfigMap or a Secret.
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct DataObject {
-    pub data: BTreeMap<String, String>,
-    pub binary_data: BTreeMap<String, String>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Event {
-    pub reason: Option<String>,
-    pub message: Option<String>,
-    pub last_timestamp: Option<String>,
-}
-
-/// The object of the kind `Status` with which the API refuses a request.
-#[derive(Default, Deserialize)]
-pub(crate) struct Refusal {
-    pub reason: Option<String>,
-    pub message: Option<String>,
-    details: Option<RefusalDetails>,
-}
-
-#[derive(Deserialize)]
-struct RefusalDetails {
-    #[serde(default)]
-    causes: Vec<Refusal>,
-}
-
-impl Refusal {
-    /// Parses an error response. A body in another format, such as a proxy's, yields no reason and no message.
-    pub fn parse(body: &[u8]) -> Self {
-        serde_json::from_slice(body).unwrap_or_default()
-    }
-
-    pub fn first_cause(&self) -> Option<&str> {
-        self.details.as_ref()?.causes.first()?.message.as_deref()
-    }
-}
-
-fn empty_if_null<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
-    Option::deserialize(from).map(Option::unwrap_or_default)
-}
-
-/// Reads an empty string as `None`, for the fields that the API leaves empty instead of omitting them.
-pub(crate) fn none_if_empty<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
-    Ok(Option::<String>::deserialize(from)?.filter(|text| !text.is_empty()))
 }

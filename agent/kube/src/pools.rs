@@ -14,10 +14,10 @@ use muster_core::types::zones;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::objects::Labels;
-use super::objects::node::Taint;
+use super::objects::taint::Taint;
+use super::prelude::*;
 use super::taints::{Destination, Surroundings, Tenants, parse};
-use super::{KubeApi, KubeReader, NODE_ARGUMENTS, NodeInfo};
+use super::{NODE_ARGUMENTS, NodeInfo};
 
 /// The most values that are read for a flag. A worker publishes its own flags, so their number needs a limit.
 const MAX_FLAG_VALUES: usize = 100;
@@ -68,7 +68,7 @@ impl Flags {
             }
         }
         for text in list_values(arguments, "--node-taint").filter(|text| !labels::is_system_taint(text)) {
-            flags.taints.extend(parse(text).map(|taint| taint.to_string()));
+            flags.taints.extend(parse(text).map(|taint| taint.text()));
         }
         flags
     }
@@ -107,8 +107,8 @@ pub fn list_differences(node: &NodeInfo, pools: &Pools, pool: Option<&str>) -> V
     }
     let weakened = list_weakened(node);
     for taint in parse_all(&wanted.taints) {
-        if !has_taint(&node.taints, &taint) && !weakened.contains(&taint.to_string()) {
-            differences.push(format!("lacks the taint {taint}"));
+        if !has_taint(&node.taints, &taint) && !weakened.contains(&taint.text()) {
+            differences.push(format!("lacks the taint {}", taint.text()));
         }
     }
     if node.taints.iter().any(is_startup_taint) {
@@ -119,7 +119,7 @@ pub fn list_differences(node: &NodeInfo, pools: &Pools, pool: Option<&str>) -> V
 
 /// Whether it is the taint that keeps pods off a new Node until the Node has its pools' labels and taints.
 fn is_startup_taint(taint: &Taint) -> bool {
-    taint.to_string() == STARTUP_TAINT
+    taint.text() == STARTUP_TAINT
 }
 
 /// Parses taints. The API allows only one for each key and effect, so later duplicates are dropped.
@@ -161,7 +161,7 @@ impl<'a> NodeUpdate<'a> {
             stored_record.unwrap_or_else(|| Applied { labels: wanted.labels.clone(), ..Applied::default() });
 
         // A promoted server keeps the labels that it got as an agent, because the pods on its Node may select them.
-        for (key, value) in pools.for_node(/* is_server */ false, pool_of(node)).labels {
+        for (key, value) in pools.for_agent(pool_of(node)).labels {
             if record.labels.get(&key) == Some(&value) {
                 wanted.labels.entry(key).or_insert(value);
             }
@@ -197,7 +197,7 @@ impl<'a> NodeUpdate<'a> {
         update.record.flags = Some(Flags::default());
         for (_, list) in k3s.agent_config.iter().filter(|(key, _)| plain_key(key) == "node-taint") {
             let texts = items(list).filter_map(Value::as_str).flat_map(|text| text.split(','));
-            update.record.taints.extend(texts.filter_map(parse).map(|taint| taint.to_string()));
+            update.record.taints.extend(texts.filter_map(parse).map(|taint| taint.text()));
         }
         Some(update)
     }
@@ -208,7 +208,7 @@ impl<'a> NodeUpdate<'a> {
         let mut texts = self.wanted.taints.clone();
         for text in self.flags.iter().flat_map(|flags| &flags.taints) {
             let is_new = self.record.flags.as_ref().is_none_or(|earlier| !earlier.taints.contains(text));
-            let is_there = self.node.taints.iter().any(|taint| taint.to_string() == *text);
+            let is_there = self.node.taints.iter().any(|taint| taint.text() == *text);
             if is_new || is_there || self.record.weakened.contains(text) {
                 texts.push(text.clone());
             }
@@ -228,9 +228,9 @@ impl<'a> NodeUpdate<'a> {
     /// The taint with the effect that it gets now. While the Node is cordoned or down, its pods may be away only
     /// for a while, so a weakened taint stays weakened.
     fn choose_effect(&self, wanted: &Taint, tenants: &Tenants) -> Taint {
-        if tenants.may_have_absent_pods && self.record.weakened.contains(&wanted.to_string()) {
+        if tenants.may_have_absent_pods && self.record.weakened.contains(&wanted.text()) {
             let is_weakened_form =
-                |taint: &&Taint| taint.key == wanted.key && self.record.taints.contains(&taint.to_string());
+                |taint: &&Taint| taint.key == wanted.key && self.record.taints.contains(&taint.text());
             if let Some(present) = self.node.taints.iter().find(is_weakened_form) {
                 return present.clone();
             }
@@ -242,7 +242,7 @@ impl<'a> NodeUpdate<'a> {
     /// if a wanted one has the same key and effect.
     fn plan_taints(&self, tenants: &Tenants, next_record: &mut Applied) -> Vec<Taint> {
         let mut taints = self.node.taints.clone();
-        taints.retain(|taint| !self.record.taints.contains(&taint.to_string()) && !is_startup_taint(taint));
+        taints.retain(|taint| !self.record.taints.contains(&taint.text()) && !is_startup_taint(taint));
 
         for wanted in self.list_wanted_taints() {
             if has_key_and_effect(&taints, &wanted) {
@@ -251,10 +251,10 @@ impl<'a> NodeUpdate<'a> {
             let is_there = has_taint(&self.node.taints, &wanted);
             let taint = if is_there { wanted.clone() } else { self.choose_effect(&wanted, tenants) };
             if taint != wanted {
-                next_record.weakened.push(wanted.to_string());
+                next_record.weakened.push(wanted.text());
             }
             if !has_key_and_effect(&taints, &taint) {
-                next_record.taints.push(taint.to_string());
+                next_record.taints.push(taint.text());
                 taints.push(taint);
             }
         }
@@ -340,7 +340,7 @@ impl<'a> NodeUpdate<'a> {
 
 /// Whether the list has the taint, ignoring the `timeAdded` that Kubernetes may have set.
 fn has_taint(taints: &[Taint], taint: &Taint) -> bool {
-    taints.iter().any(|other| other.to_string() == taint.to_string())
+    taints.iter().any(|other| other.text() == taint.text())
 }
 
 /// The labels and taints that a Node has after a patch.
@@ -374,8 +374,11 @@ impl KubeReader<'_> {
 impl KubeApi<'_> {
     /// Updates a single Node. Fails with a conflict if it has changed since it was read.
     pub async fn update_node(&self, update: &NodeUpdate<'_>) -> anyhow::Result<()> {
-        let mut surroundings =
-            if update.adds_taint() { self.survey_nodes().await?.1 } else { Surroundings::default() };
+        let mut surroundings = if update.adds_taint() {
+            Surroundings::of(&self.all_nodes_as_written().await?)
+        } else {
+            Surroundings::default()
+        };
         self.update_node_in_pass(update, &mut surroundings).await
     }
 

@@ -2,25 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use k8s_openapi::api::core::v1::ConfigMap;
 use muster_core::identity::removals::Removals;
 use muster_core::types::NodeId;
-use muster_sys::edge::http::WriteMode;
-use serde::Deserialize;
 use serde_json::json;
 
-use crate::objects::Metadata;
-use crate::{KubeApi, KubeError, KubeReader};
+use crate::prelude::*;
 
-const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
+/// Its data maps the ID of a removed machine to its entry, as JSON.
 pub(crate) const NAME: &str = "muster-removed";
-
-#[derive(Deserialize)]
-struct ConfigMap {
-    metadata: Metadata,
-    /// Maps the ID of a removed machine to its entry, as JSON.
-    #[serde(default)]
-    data: BTreeMap<String, String>,
-}
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ListedRemovals {
@@ -33,12 +23,11 @@ pub struct ListedRemovals {
 
 impl KubeReader<'_> {
     pub async fn read_removals(&self) -> Result<ListedRemovals, KubeError> {
-        let found: Option<ConfigMap> = self.find_object(&format!("{CONFIG_MAPS}/{NAME}")).await?;
+        let found = self.get_opt(&Collection::<ConfigMap>::in_system(), NAME).await?;
         let Some(found) = found else { return Ok(ListedRemovals::default()) };
 
-        let mut listed =
-            ListedRemovals { version: Some(found.metadata.resource_version), ..Default::default() };
-        for (key, text) in &found.data {
+        let mut listed = ListedRemovals { version: found.metadata.resource_version, ..Default::default() };
+        for (key, text) in found.data.iter().flatten() {
             let Ok(id) = key.parse::<NodeId>() else { continue };
             if let Ok(entry) = serde_json::from_str(text) {
                 listed.removals.0.insert(id, entry);
@@ -75,13 +64,13 @@ impl KubeApi<'_> {
         listed: &ListedRemovals,
         data: BTreeMap<&str, Option<String>>,
     ) -> Result<(), KubeError> {
-        let what = "a change of the ConfigMap kube-system/muster-removed";
+        let config_maps = Collection::<ConfigMap>::in_system();
         if let Some(version) = &listed.version {
             let patch = json!({ "metadata": { "resourceVersion": version }, "data": data });
-            return self.put(WriteMode::Merge, &format!("{CONFIG_MAPS}/{NAME}"), &patch, what).await;
+            return self.merge(&config_maps, NAME, &patch).await;
         }
         let metadata = json!({ "name": NAME, "namespace": "kube-system" });
         let object = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data });
-        self.put(WriteMode::Create, CONFIG_MAPS, &object, what).await
+        self.create(&config_maps, &object).await
     }
 }

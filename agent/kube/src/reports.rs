@@ -6,16 +6,15 @@ use std::time::UNIX_EPOCH;
 use anyhow::{Context, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use muster_sys::edge::http::WriteMode;
+use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::json;
 
-use super::objects::DataObject;
-use super::{KubeApi, KubeError, KubeReader, refused, says_not_found};
+use crate::objects::Object as _;
+use crate::prelude::*;
+use crate::{refused, says_not_found};
 
-const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 /// The key of the content, which is compressed because etcd keeps every version for some minutes.
 const KEY: &str = "content.zst";
-const MAX_OBJECT_BYTES: usize = 2 << 20;
 const MAX_CONTENT_BYTES: u64 = 32 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,8 +47,8 @@ impl KubeReader<'_> {
     /// `None` if no server has published a report of this kind.
     pub async fn read_report(&self, kind: ReportKind) -> anyhow::Result<Option<PublishedReport>> {
         let what = format!("the ConfigMap kube-system/{}", kind.name());
-        let path = format!("{CONFIG_MAPS}/{}", kind.name());
-        let response = self.get(&path, MAX_OBJECT_BYTES).await.map_err(KubeError::from)?;
+        let response =
+            self.fetch(&Collection::<ConfigMap>::in_system(), kind.name()).await.map_err(KubeError::from)?;
         match response.status {
             200 => {}
             404 if says_not_found(&response.body) => return Ok(None),
@@ -72,10 +71,9 @@ impl KubeApi<'_> {
             "binaryData": { KEY: STANDARD.encode(zstd::bulk::compress(content, 1)?) },
         });
 
-        match self.put(WriteMode::Merge, &format!("{CONFIG_MAPS}/{name}"), &object, name).await {
-            Err(KubeError::Status { status: 404, .. }) => {
-                Ok(self.put(WriteMode::Create, CONFIG_MAPS, &object, name).await?)
-            }
+        let config_maps = Collection::<ConfigMap>::in_system();
+        match self.merge(&config_maps, name, &object).await {
+            Err(KubeError::Status { status: 404, .. }) => Ok(self.create(&config_maps, &object).await?),
             result => Ok(result?),
         }
     }
@@ -87,9 +85,9 @@ fn parse_date(header: &str) -> Option<i64> {
 }
 
 fn parse_report(body: &[u8], read_unix: Option<i64>) -> anyhow::Result<PublishedReport> {
-    let object: DataObject = serde_json::from_slice(body)?;
-    let server = object.data.get("server").context("it names no server")?.to_owned();
-    let compressed = STANDARD.decode(object.binary_data.get(KEY).context("it has no content")?)?;
+    let object = ConfigMap::parse(body)?;
+    let server = object.data.unwrap_or_default().remove("server").context("it names no server")?;
+    let compressed = object.binary_data.unwrap_or_default().remove(KEY).context("it has no content")?.0;
 
     let mut content = Vec::new();
     let mut decoder = zstd::Decoder::new(&compressed[..])?.take(MAX_CONTENT_BYTES);

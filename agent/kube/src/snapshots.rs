@@ -1,10 +1,6 @@
 //! k3s's own snapshots of etcd. Every server lists its files as objects of the kind `ETCDSnapshotFile`.
 
-use serde::Deserialize;
-use serde::de::IgnoredAny;
-
-use super::objects::{List, Object};
-use super::{KubeError, KubeReader, PAGE_BYTES};
+use crate::prelude::*;
 
 /// A snapshot that can be restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,34 +10,17 @@ pub struct Snapshot {
     pub in_s3: bool,
 }
 
-type SnapshotFile = Object<Spec, Status, IgnoredAny>;
-
-#[derive(Default, Deserialize)]
-struct Spec {
-    s3: Option<IgnoredAny>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Status {
-    creation_time: Option<String>,
-    ready_to_use: Option<bool>,
-}
-
-/// Parses the list and keeps the usable snapshots, because k3s lists its failed attempts, too.
-fn parse_usable_snapshots(body: &[u8]) -> serde_json::Result<Vec<Snapshot>> {
-    let list: List<SnapshotFile> = serde_json::from_slice(body)?;
-    let ready = list.items.into_iter().filter(|file| file.status.ready_to_use == Some(true));
-    let snapshot = |file: SnapshotFile| {
-        Some(Snapshot { taken_at: file.status.creation_time?, in_s3: file.spec.s3.is_some() })
-    };
-    Ok(ready.filter_map(snapshot).collect())
+/// `None` for a failed attempt, which k3s lists too.
+fn to_usable_snapshot(file: DynamicObject) -> Option<Snapshot> {
+    let status = &file.data["status"];
+    let taken_at = status["creationTime"].as_str().filter(|_| status["readyToUse"] == true)?;
+    Some(Snapshot { taken_at: taken_at.to_owned(), in_s3: !file.data["spec"]["s3"].is_null() })
 }
 
 impl KubeReader<'_> {
     pub async fn snapshots(&self) -> Result<Vec<Snapshot>, KubeError> {
-        let path = "/apis/k3s.cattle.io/v1/etcdsnapshotfiles";
-        self.read_with(path, 8 * PAGE_BYTES, "the list of snapshots", parse_usable_snapshots).await
+        let files = Collection::custom("k3s.cattle.io/v1", "ETCDSnapshotFile", None);
+        self.list_reduced(&files, &ListParams::default(), to_usable_snapshot).await
     }
 }
 
@@ -50,6 +29,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::objects::testing::stored;
 
     #[test]
     fn a_failed_upload_is_no_snapshot() {
@@ -59,8 +39,8 @@ mod tests {
         };
         let (local, remote) =
             (json!({ "nodeName": "a" }), json!({ "nodeName": "s3", "s3": { "bucket": "b" } }));
-        let list = json!({ "items": [file(local, true), file(remote.clone(), false), file(remote, true)] });
-        let found = parse_usable_snapshots(list.to_string().as_bytes()).unwrap();
-        assert_eq!(found.iter().map(|one| one.in_s3).collect::<Vec<_>>(), [false, true]);
+        let files = [file(local, true), file(remote.clone(), false), file(remote, true)].map(stored);
+        let found = files.into_iter().filter_map(to_usable_snapshot);
+        assert_eq!(Vec::from_iter(found.map(|one| one.in_s3)), [false, true]);
     }
 }

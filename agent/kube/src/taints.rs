@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 
 use anyhow::anyhow;
-use muster_core::types::labels;
+use muster_core::types::{chain, labels};
 
-use super::local_volumes::by_node::VolumesByNode;
-use super::objects::Labels;
-use super::objects::node::{Node, Taint};
-use super::objects::pod::Pod;
-use super::objects::scheduling::{PREFER_NO_SCHEDULE, Scheduling};
-use super::{KubeError, KubeReader, NodeInfo};
+use crate::NodeInfo;
+use crate::local_volumes::by_node::VolumesByNode;
+use crate::objects::pod::{Pod, on_node};
+use crate::objects::scheduling::Scheduling;
+use crate::objects::taint::{PREFER_NO_SCHEDULE, Taint};
+use crate::prelude::*;
 
 const NO_SCHEDULE: &str = "NoSchedule";
 const EFFECTS: [&str; 3] = [PREFER_NO_SCHEDULE, NO_SCHEDULE, "NoExecute"];
@@ -31,7 +31,15 @@ pub struct Surroundings {
 /// What may need a Node without running there.
 struct Demands {
     volumes: VolumesByNode,
-    unscheduled_pods: Vec<Pod>,
+    /// Where the unscheduled pods may run. Many pods are alike, so each kind is kept once.
+    unscheduled: Vec<Scheduling>,
+}
+
+impl Surroundings {
+    /// Begins a pass over all Nodes.
+    pub fn of(nodes: &[NodeInfo]) -> Self {
+        Self { destinations: Destinations::of(nodes), demands: None }
+    }
 }
 
 /// The Nodes to which pods can move: those that are Ready and not cordoned.
@@ -48,12 +56,11 @@ pub(crate) struct Destination {
 }
 
 impl Destinations {
-    fn of(nodes: &[Node]) -> Self {
+    fn of(nodes: &[NodeInfo]) -> Self {
         let mut destinations = Self::default();
         for node in nodes.iter().filter(|node| node.is_available()) {
-            let destination =
-                Destination { labels: node.metadata.labels.clone(), taints: node.spec.taints.clone() };
-            destinations.by_name.insert(node.metadata.name.clone(), destination);
+            let destination = Destination { labels: node.labels.clone(), taints: node.taints.clone() };
+            destinations.by_name.insert(node.name.clone(), destination);
         }
         destinations
     }
@@ -101,16 +108,18 @@ struct Tenant {
 }
 
 impl KubeReader<'_> {
-    /// Begins a pass over all Nodes. Their orders may be forged, as in [`Self::nodes_as_written`].
-    pub async fn survey_nodes(&self) -> Result<(Vec<NodeInfo>, Surroundings), KubeError> {
-        let nodes: Vec<Node> = self.read_all("/api/v1/nodes").await?;
-        let surroundings = Surroundings { destinations: Destinations::of(&nodes), demands: None };
-        Ok((nodes.into_iter().map(NodeInfo::from).collect(), surroundings))
-    }
-
-    async fn read_demands(&self) -> anyhow::Result<Demands> {
-        let volumes = self.read_volumes_by_node().await.into_result()?.unwrap_or_default();
-        Ok(Demands { volumes, unscheduled_pods: self.list_pods_on(NO_NODE).await? })
+    async fn read_demands(&self) -> Result<Demands, KubeError> {
+        let volumes = self.read_volumes_by_node().await?;
+        let mut unscheduled = Vec::new();
+        let add_if_new = |pod: Pod| {
+            let scheduling = pod.scheduling();
+            if pod.node_name().is_none() && !pod.belongs_to_node() && !unscheduled.contains(&scheduling) {
+                unscheduled.push(scheduling);
+            }
+            None::<()>
+        };
+        self.list_reduced(&Collection::all(), &on_node(NO_NODE), add_if_new).await?;
+        Ok(Demands { volumes, unscheduled })
     }
 
     /// The Node's own pods are read anew, because a pod that has arrived during the pass must not be evicted.
@@ -121,14 +130,14 @@ impl KubeReader<'_> {
     ) -> anyhow::Result<Tenants> {
         let demands = match surroundings.demands.take() {
             Some(demands) => demands,
-            None => self.read_demands().await.map_err(|error| format!("{error:#}")),
+            None => self.read_demands().await.map_err(|error| chain(&error)),
         };
         let demands = surroundings.demands.insert(demands).as_ref().map_err(|cause| anyhow!("{cause}"))?;
         let pods = self.list_pods_on(&node.name).await?;
 
         let destinations = &mut surroundings.destinations;
         let mut tenants = Tenants::of(node, pods, &demands.volumes.list_claims(node), destinations);
-        tenants.add_waiting(node, &demands.unscheduled_pods, destinations);
+        tenants.add_waiting(node, &demands.unscheduled, destinations);
         Ok(tenants)
     }
 }
@@ -143,14 +152,14 @@ impl Tenants {
         let mut tenants = Vec::new();
         let mut unused_claims = local_claims.to_vec();
         for pod in pods.into_iter().filter(|pod| !pod.has_ended() && !pod.belongs_to_node()) {
-            let namespace = &pod.metadata.namespace;
+            let namespace = pod.metadata.namespace();
             let claims: Vec<String> = pod.list_claims().map(|name| format!("{namespace}/{name}")).collect();
             unused_claims.retain(|claim| !claims.contains(claim));
 
             let has_local_volume = claims.iter().any(|claim| local_claims.contains(claim));
-            let is_pinned =
-                has_local_volume || !destinations.has_other_node(&pod.spec.scheduling, &node.name);
-            tenants.push(Tenant { scheduling: pod.spec.scheduling, is_pinned });
+            let scheduling = pod.scheduling();
+            let is_pinned = has_local_volume || !destinations.has_other_node(&scheduling, &node.name);
+            tenants.push(Tenant { scheduling, is_pinned });
         }
         // An unused local volume stands for a future pod that has no tolerations.
         if !unused_claims.is_empty() {
@@ -166,15 +175,14 @@ impl Tenants {
 
     /// Adds the unscheduled pods that only `node` would accept. Such pods wait after a drain or a reboot.
     /// Also sets `may_have_absent_pods`.
-    fn add_waiting(&mut self, node: &NodeInfo, pods: &[Pod], destinations: &mut Destinations) {
+    fn add_waiting(&mut self, node: &NodeInfo, unscheduled: &[Scheduling], destinations: &mut Destinations) {
         self.may_have_absent_pods = !destinations.by_name.contains_key(&node.name);
         // Kubernetes's own taints, such as a cordon's, are temporary, so they are ignored. A new Node still has
         // Muster's startup taint, which does count, so no waiting pod becomes its tenant.
         let lasting_taints =
             Vec::from_iter(node.taints.iter().filter(|taint| !labels::is_system_taint(&taint.key)));
 
-        for pod in pods.iter().filter(|pod| pod.spec.node_name.is_none() && !pod.belongs_to_node()) {
-            let scheduling = &pod.spec.scheduling;
+        for scheduling in unscheduled {
             if scheduling.fits(&node.labels, lasting_taints.iter().copied())
                 && !destinations.has_other_node(scheduling, &node.name)
             {
@@ -197,7 +205,7 @@ impl Tenants {
 }
 
 /// Parses `key=value:Effect` or `key:Effect`. `None` if the API would refuse the taint, or if it is Muster's own.
-pub(crate) fn parse(text: &str) -> Option<Taint> {
+pub fn parse(text: &str) -> Option<Taint> {
     let (name, effect) = text.trim().rsplit_once(':')?;
     let (key, value) = name.split_once('=').unwrap_or((name, ""));
     // A taint's key and value follow the rules for labels.

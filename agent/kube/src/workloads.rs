@@ -4,31 +4,22 @@
 use std::collections::BTreeMap;
 
 use anyhow::Context;
+use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::Secret;
 use muster_core::decide::change::helm_jobs;
 use muster_core::k3s::K3sRole;
 use muster_core::types::labels::POD_TEST;
-use muster_core::types::url_encoded;
 use muster_sys::edge::clock;
-use serde::Deserialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
 
-use super::objects::deployment::Deployment;
-use super::objects::pod::Pod;
-use super::objects::{List, Object};
-use super::{KubeError, KubeReader};
+use crate::objects::pod::{Pod, on_node};
+use crate::objects::{Object, to_unix};
+use crate::prelude::*;
 
-const MAX_LIST_BYTES: usize = 16 * 1024 * 1024;
-const SYSTEM_NAMESPACE: &str = "kube-system";
-/// A list that tests whether the server can decrypt every Secret: without a resource version, it must read them
-/// all from the datastore. No Secret has this label, so none reaches Muster. Muster writes no test Secret, because
-/// one that is encrypted with a wrong key would break the other servers.
-const SECRETS_DECRYPTION_PROBE: &str = "/api/v1/secrets?labelSelector=muster.internal%2Fnone";
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct JobStatus {
-    succeeded: u64,
-}
+/// A list of Secrets with this label tests whether the server can decrypt every Secret: without a resource version, it
+/// must read them all from the datastore. No Secret has the label, so none reaches Muster. Muster writes no test
+/// Secret, because one that is encrypted with a wrong key would break the other servers.
+const UNUSED_LABEL: &str = "muster.internal/none";
 
 pub struct Workloads {
     /// Whether each workload runs: this machine's pods of the system's DaemonSets, and on a server the
@@ -43,87 +34,89 @@ pub struct Workloads {
 pub async fn check(api: &KubeReader<'_>, role: K3sRole, node: &str) -> anyhow::Result<Workloads> {
     let mut running = BTreeMap::new();
     if role == K3sRole::Server {
-        read::<IgnoredAny>(api, SECRETS_DECRYPTION_PROBE, "Secrets").await?;
-        let path = format!("/apis/apps/v1/namespaces/{SYSTEM_NAMESPACE}/deployments");
-        let deployments = read(api, &path, "Deployments").await?;
+        let secrets = Collection::<Secret>::all().read_as::<PartialObjectMeta>();
+        let probe = api.list_page(&secrets, &ListParams::default().labels(UNUSED_LABEL)).await;
+        probe.context("Secrets cannot be read through it")?;
+        let deployments = read(api, Collection::in_system(), ListParams::default(), "Deployments").await?;
         running.extend(judge_deployments(deployments));
         let jobs = read_helm_jobs(api).await.context("Jobs cannot be read through it")?;
         running.extend(jobs);
     }
 
-    let selector = url_encoded(&format!("spec.nodeName={node}"));
-    let path = format!("/api/v1/pods?resourceVersion=0&fieldSelector={selector}");
-    let pods: List<Pod> = read(api, &path, "pods").await?;
+    let pods: Vec<Pod> = read(api, Collection::all(), on_node(node).at("0"), "pods").await?;
     let grace_seconds = collect_grace_periods(&pods);
     let stuck_pod = find_stuck_pod(&pods, clock::wall_seconds());
-    running.extend(judge_daemon_sets(pods));
+    running.extend(judge_daemon_sets(&pods));
     Ok(Workloads { running, grace_seconds, stuck_pod })
 }
 
 async fn read_helm_jobs(api: &KubeReader<'_>) -> Result<BTreeMap<String, bool>, KubeError> {
-    let path = format!(
-        "/apis/batch/v1/namespaces/{SYSTEM_NAMESPACE}/jobs?labelSelector=helmcharts.helm.cattle.io%2Fchart"
-    );
-    let jobs: List<Object<IgnoredAny, JobStatus>> = match api.read(&path, MAX_LIST_BYTES, "a list").await {
-        Err(KubeError::Status { status: 404, .. }) => return Ok(BTreeMap::new()),
-        jobs => jobs?,
-    };
+    let of_charts = ListParams::default().labels("helmcharts.helm.cattle.io/chart");
+    let jobs =
+        unless_missing(api.list(&Collection::<Job>::in_system(), &of_charts).await)?.unwrap_or_default();
 
-    let installs = jobs.items.iter().filter(|job| job.metadata.name.starts_with("helm-install-"));
-    let name = |job: &str| format!("{}{SYSTEM_NAMESPACE}/{job}", helm_jobs::PREFIX);
-    Ok(installs.map(|job| (name(&job.metadata.name), job.status.succeeded > 0)).collect())
+    let installs = jobs.iter().filter(|job| job.metadata.name().starts_with("helm-install-"));
+    let has_succeeded = |job: &Job| job.status.as_ref().is_some_and(|status| status.succeeded > Some(0));
+    let name = |job: &Job| format!("{}{SYSTEM_NAMESPACE}/{}", helm_jobs::PREFIX, job.metadata.name());
+    Ok(installs.map(|job| (name(job), has_succeeded(job))).collect())
 }
 
-fn find_stuck_pod(pods: &List<Pod>, now_unix: i64) -> Option<String> {
+fn find_stuck_pod(pods: &[Pod], now_unix: i64) -> Option<String> {
     const STUCK_AFTER_SECONDS: i64 = 5;
     const STARTUP_WAIT_REASONS: [&str; 4] =
         ["ContainerCreating", "PodInitializing", "CreateContainerError", "RunContainerError"];
 
-    let stuck_before = clock::utc(now_unix - STUCK_AFTER_SECONDS);
-    let stuck = pods.items.iter().filter(|pod| {
+    let stuck = pods.iter().filter(|pod| {
         let waits = pod.list_wait_reasons().any(|reason| STARTUP_WAIT_REASONS.contains(&reason));
-        let is_recent = pod.status.start_time.as_ref().is_some_and(|start| *start >= stuck_before);
-        waits && !is_recent && !pod.metadata.labels.contains_key(POD_TEST)
+        let is_recent =
+            to_unix(&pod.status().start_time).is_some_and(|start| start >= now_unix - STUCK_AFTER_SECONDS);
+        waits && !is_recent && pod.metadata.label(POD_TEST).is_none()
     });
-    stuck.max_by_key(|pod| &pod.status.start_time).map(|pod| pod.metadata.uid.clone())
+    stuck.max_by_key(|pod| &pod.status().start_time).map(|pod| pod.metadata.uid().to_owned())
 }
 
-fn collect_grace_periods(pods: &List<Pod>) -> BTreeMap<String, u64> {
+fn collect_grace_periods(pods: &[Pod]) -> BTreeMap<String, u64> {
     let mut periods = BTreeMap::new();
-    for Object { metadata, spec, .. } in &pods.items {
+    for pod in pods {
         // The kubelet knows a static pod by the UID in this annotation, not by that of its mirror pod in the API.
-        let uid = metadata.annotations.get("kubernetes.io/config.mirror").unwrap_or(&metadata.uid);
-        if let Some(Ok(seconds)) = spec.termination_grace_period_seconds.map(u64::try_from) {
-            periods.insert(uid.clone(), seconds);
+        let uid = pod.metadata.annotation("kubernetes.io/config.mirror").unwrap_or(pod.metadata.uid());
+        if let Some(Ok(seconds)) = pod.spec().termination_grace_period_seconds.map(u64::try_from) {
+            periods.insert(uid.to_owned(), seconds);
         }
     }
     periods
 }
 
-async fn read<T: DeserializeOwned>(api: &KubeReader<'_>, path: &str, kind: &str) -> anyhow::Result<T> {
-    let list = api.read(path, MAX_LIST_BYTES, "a list").await;
-    list.with_context(|| format!("{kind} cannot be read through it"))
+async fn read<K: Object>(
+    api: &KubeReader<'_>,
+    objects: Collection<K>,
+    params: ListParams,
+    kind: &str,
+) -> anyhow::Result<Vec<K>> {
+    api.list(&objects, &params).await.with_context(|| format!("{kind} cannot be read through it"))
 }
 
 /// Whether each Deployment has an available pod. One pod is enough, because a rollout that hangs next
 /// to an old pod is harmless.
-fn judge_deployments(list: List<Deployment>) -> impl Iterator<Item = (String, bool)> {
-    let wanted = list.items.into_iter().filter(|deployment| deployment.spec.replicas != Some(0));
-    let label = |name: &str| format!("deployment {SYSTEM_NAMESPACE}/{name}");
-    wanted.map(move |deployment| (label(&deployment.metadata.name), deployment.status.available_replicas > 0))
+fn judge_deployments(deployments: Vec<Deployment>) -> impl Iterator<Item = (String, bool)> {
+    deployments.into_iter().filter_map(|Deployment { metadata, spec, status }| {
+        let is_wanted = spec.is_none_or(|spec| spec.replicas != Some(0));
+        let is_available = status.is_some_and(|status| status.available_replicas > Some(0));
+        is_wanted.then(|| (format!("deployment {SYSTEM_NAMESPACE}/{}", metadata.name()), is_available))
+    })
 }
 
 /// Whether each system DaemonSet has a ready pod here. A `system-` priority class counts too, because network and
 /// storage plugins often have a namespace of their own.
-fn judge_daemon_sets(pods: List<Pod>) -> BTreeMap<String, bool> {
+fn judge_daemon_sets(pods: &[Pod]) -> BTreeMap<String, bool> {
     let mut found = BTreeMap::new();
-    for Object { metadata, spec, status } in pods.items {
-        let is_system = metadata.namespace == SYSTEM_NAMESPACE
-            || spec.priority_class_name.is_some_and(|name| name.starts_with("system-"));
-        if is_system && let Some(owner) = metadata.find_owner("DaemonSet") {
-            let name = format!("daemonset {}/{}", metadata.namespace, owner.name);
-            let has_ready_pod = found.entry(name).or_insert(false);
-            *has_ready_pod = *has_ready_pod || status.conditions.is_ready();
+    for pod in pods {
+        let namespace = pod.metadata.namespace();
+        let is_system = namespace == SYSTEM_NAMESPACE
+            || pod.spec().priority_class_name.as_ref().is_some_and(|name| name.starts_with("system-"));
+        if is_system && let Some(owner) = pod.metadata.find_owner("DaemonSet") {
+            let has_ready_pod = found.entry(format!("daemonset {namespace}/{}", owner.name)).or_insert(false);
+            *has_ready_pod = *has_ready_pod || pod.is_ready();
         }
     }
     found
@@ -136,9 +129,8 @@ mod tests {
     use super::*;
     use crate::objects::testing::stored;
 
-    fn list<T: DeserializeOwned>(items: &[Value]) -> List<T> {
-        let items: Vec<Value> = items.iter().cloned().map(stored).collect();
-        serde_json::from_value(json!({ "items": items })).unwrap()
+    fn list<K: Object>(items: &[Value]) -> Vec<K> {
+        items.iter().cloned().map(stored).collect()
     }
 
     #[test]
@@ -165,7 +157,7 @@ mod tests {
                 "status": { "conditions": [{ "type": "Ready", "status": ready }] },
             })
         };
-        let found = judge_daemon_sets(list(&[
+        let found = judge_daemon_sets(&list(&[
             pod(SYSTEM_NAMESPACE, "DaemonSet", "", "True"),
             pod(SYSTEM_NAMESPACE, "DaemonSet", "", "False"),
             pod("calico", "DaemonSet", "system-node-critical", "False"),

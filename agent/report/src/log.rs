@@ -2,7 +2,7 @@
 //! `info,chitchat=debug`.
 
 use tracing::Level;
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::prelude::*;
 
 /// Maps the module names that people write in `MUSTER_LOG` to the crates that hold those modules.
@@ -46,7 +46,8 @@ fn levels(wanted: Option<&str>) -> Targets {
             .with_target("chitchat", Level::WARN)
             .with_target("object_store", Level::WARN)
     };
-    wanted.and_then(parse).unwrap_or_else(defaults)
+    // `kube` logs every failed request as an error, and may quote an object. Muster reports the failures itself.
+    wanted.and_then(parse).unwrap_or_else(defaults).with_target("kube_client", LevelFilter::OFF)
 }
 
 #[cfg(test)]

@@ -2,22 +2,18 @@
 //! that a server writes while it repairs its encryption keys ("repair Secrets").
 
 use muster_core::types::labels::POD_TEST;
-use muster_core::types::url_encoded;
+use muster_kube::NodeInfo;
+use muster_kube::objects::pod::Pod;
+use muster_kube::orders::{REBOOT, has_open_reboot};
+use muster_kube::prelude::*;
+use muster_kube::secrets::{REPAIR_SECRET_PREFIX, system_secrets};
 use muster_policies::leftovers::{Leftover, LeftoverKind};
-use muster_sys::edge::http::{HttpError, HttpResponse, WriteMode};
 use serde_json::json;
 
-use crate::add_ons::KUBE_SYSTEM_PATH;
-use crate::objects::Object;
-use crate::orders::{REBOOT, has_open_reboot};
 use crate::test_pod::TEST_POD_PREFIX;
-use crate::{KubeApi, KubeError, KubeReader, NodeInfo, PAGE_BYTES, refused};
 
-/// The prefix of a repair Secret's name. The name of a server follows it.
-pub const REPAIR_SECRET_PREFIX: &str = "muster-repair-";
-
-fn repair_secret_path(node: &str) -> String {
-    format!("{KUBE_SYSTEM_PATH}/secrets/{REPAIR_SECRET_PREFIX}{node}")
+fn name_repair_secret(node: &str) -> String {
+    format!("{REPAIR_SECRET_PREFIX}{node}")
 }
 
 /// The kinds of Muster's temporary annotations on a Node. A reboot order counts only once it is no longer pending.
@@ -34,72 +30,57 @@ fn list_annotations(node: &NodeInfo) -> Vec<LeftoverKind> {
     kinds
 }
 
-impl KubeReader<'_> {
-    pub async fn find_leftovers(&self) -> Result<Vec<Leftover>, KubeError> {
-        let mut found = Vec::new();
-        let mut add = |kind, node: &str, version: &str| {
-            found.push(Leftover { kind, node: node.to_owned(), version: version.to_owned() });
-        };
+pub async fn find_leftovers(api: &KubeReader<'_>) -> Result<Vec<Leftover>, KubeError> {
+    let mut found = Vec::new();
+    let mut add = |kind, node: &str, version: &str| {
+        found.push(Leftover { kind, node: node.to_owned(), version: version.to_owned() });
+    };
 
-        let test_pods_path = format!("{KUBE_SYSTEM_PATH}/pods?labelSelector={}", url_encoded(POD_TEST));
-        for pod in self.read_items::<Object>(&test_pods_path).await? {
-            if let Some(node) = pod.metadata.name.strip_prefix(TEST_POD_PREFIX) {
-                add(LeftoverKind::TestPod, node, &pod.metadata.resource_version);
-            }
+    for pod in api.list(&Collection::<Pod>::in_system(), &ListParams::default().labels(POD_TEST)).await? {
+        if let Some(node) = pod.metadata.name().strip_prefix(TEST_POD_PREFIX) {
+            add(LeftoverKind::TestPod, node, pod.metadata.version());
         }
-
-        let any_labels = "";
-        for node in self.nodes_as_written(any_labels).await? {
-            for kind in list_annotations(&node) {
-                add(kind, &node.name, &node.resource_version);
-            }
-            if !node.is_server() {
-                continue;
-            }
-            // Get each Secret by its name, because a list would also return the users' Secrets.
-            match self.find_object::<Object>(&repair_secret_path(&node.name)).await {
-                Ok(Some(secret)) => {
-                    add(LeftoverKind::RepairSecret, &node.name, &secret.metadata.resource_version)
-                }
-                Ok(None) => {}
-                // The API gives this answer if it cannot decrypt the Secret, which then waits for its repair.
-                Err(error @ KubeError::Status { status: 500, .. }) => tracing::warn!("{error}"),
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(found)
     }
+
+    let nodes = api.watched_nodes_as_written().await?;
+    for node in nodes.as_slice() {
+        for kind in list_annotations(node) {
+            add(kind, &node.name, &node.resource_version);
+        }
+        if !node.is_server() {
+            continue;
+        }
+        // Get each Secret by its name, because a list would also return the users' Secrets.
+        match api.get_opt(&system_secrets(), &name_repair_secret(&node.name)).await {
+            Ok(Some(secret)) => add(LeftoverKind::RepairSecret, &node.name, secret.metadata.version()),
+            Ok(None) => {}
+            // The API gives this answer if it cannot decrypt the Secret, which then waits for its repair.
+            Err(error @ KubeError::Status { status: 500, .. }) => tracing::warn!("{error}"),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(found)
 }
 
-impl KubeApi<'_> {
-    /// Removes a leftover. It is no error if the object has gone, or has changed since it was read.
-    pub async fn remove_leftover(&self, leftover: &Leftover) -> Result<(), KubeError> {
-        let node = &leftover.node;
-        let options = json!({
-            "kind": "DeleteOptions", "apiVersion": "v1", "preconditions": { "resourceVersion": leftover.version },
-        });
-        let answer = match leftover.kind {
-            LeftoverKind::TestPod => {
-                let path = format!("{KUBE_SYSTEM_PATH}/pods/{TEST_POD_PREFIX}{node}");
-                self.send_delete(&path, &options, PAGE_BYTES).await?
-            }
-            LeftoverKind::RepairSecret => {
-                self.send_delete(&repair_secret_path(node), &options, PAGE_BYTES).await?
-            }
-            LeftoverKind::TestAnswer => self.remove_annotation(leftover, POD_TEST).await?,
-            LeftoverKind::RebootOrder => self.remove_annotation(leftover, REBOOT).await?,
-        };
-
-        match answer.status {
-            200 | 202 | 404 | 409 => Ok(()),
-            _ => Err(refused(&format!("the removal of what Muster had made for {node}"), &answer)),
+/// Removes a leftover. It is no error if the object has gone, or has changed since it was read.
+pub async fn remove_leftover(api: &KubeApi<'_>, leftover: &Leftover) -> Result<(), KubeError> {
+    let node = &leftover.node;
+    let is_unchanged = DeleteIf::HasVersion(&leftover.version);
+    let removed = match leftover.kind {
+        LeftoverKind::TestPod => {
+            let name = format!("{TEST_POD_PREFIX}{node}");
+            api.delete(&Collection::<Pod>::in_system(), &name, is_unchanged).await.map(drop)
         }
-    }
+        LeftoverKind::RepairSecret => {
+            api.delete(&system_secrets(), &name_repair_secret(node), is_unchanged).await.map(drop)
+        }
+        LeftoverKind::TestAnswer => remove_annotation(api, leftover, POD_TEST).await,
+        LeftoverKind::RebootOrder => remove_annotation(api, leftover, REBOOT).await,
+    };
+    unless_changed(removed)
+}
 
-    async fn remove_annotation(&self, leftover: &Leftover, key: &str) -> Result<HttpResponse, HttpError> {
-        let patch =
-            json!({ "metadata": { "resourceVersion": leftover.version, "annotations": { key: null } } });
-        let path = format!("/api/v1/nodes/{}/status", leftover.node);
-        self.write(WriteMode::Merge, &path, patch.to_string().into_bytes(), PAGE_BYTES).await
-    }
+async fn remove_annotation(api: &KubeApi<'_>, leftover: &Leftover, key: &str) -> Result<(), KubeError> {
+    let patch = json!({ "metadata": { "resourceVersion": leftover.version, "annotations": { key: null } } });
+    api.patch_status(&NodeInfo::collection(), &leftover.node, Patch::Merge(&patch)).await
 }

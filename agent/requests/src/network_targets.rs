@@ -5,21 +5,16 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use k8s_openapi::api::core::v1::{EndpointAddress, Endpoints, Service};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
 use muster_core::types::labels::POD_TEST;
-use muster_core::types::url_encoded;
+use muster_kube::objects::pod::{Pod, on_node};
+use muster_kube::prelude::*;
 use muster_policies::pod_tests::network::{Policies, Target};
-use serde::Deserialize;
-use serde_json::Value;
 
-use super::objects::Object;
-use super::objects::pod::Pod;
-use super::{KubeError, KubeReader};
-
-const PODS: &str = "/api/v1/namespaces/kube-system/pods?resourceVersion=0";
-const UNSCHEDULED_PODS: &str = "/api/v1/namespaces/kube-system/pods?fieldSelector=spec.nodeName%3D&limit=50";
-const API_SERVICE: &str = "/api/v1/namespaces/default/services/kubernetes";
-const DNS_SERVICE: &str = "/api/v1/namespaces/kube-system/services/kube-dns";
-const DNS_ENDPOINTS: &str = "/api/v1/namespaces/kube-system/endpoints/kube-dns";
+const DNS_SERVICE: &str = "kube-dns";
+/// The `resourceVersion` with which the API answers from its cache.
+const ANY_VERSION: &str = "0";
 /// A port on which no pod should listen ("discard"). A refused connection proves that the pod was reached.
 const CLOSED_PORT: u16 = 9;
 /// ServiceLB names a container after the host port that it forwards.
@@ -40,46 +35,12 @@ pub struct SourcePod {
     pub uid: String,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct ServiceSpec {
-    #[serde(rename = "clusterIP")]
-    address: Option<String>,
-    external_traffic_policy: Option<String>,
-    load_balancer_source_ranges: Vec<String>,
-}
-
-#[derive(Deserialize)]
-struct Endpoints {
-    #[serde(default)]
-    subsets: Vec<EndpointSubset>,
-}
-
-#[derive(Deserialize)]
-struct EndpointSubset {
-    /// The addresses of the ready pods.
-    #[serde(default)]
-    addresses: Vec<EndpointAddress>,
-}
-
-#[derive(Deserialize)]
-struct EndpointAddress {
-    #[serde(rename = "nodeName")]
-    node: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct PolicySpec {
-    policy_types: Vec<String>,
-}
-
 /// The ready, long-running pods with an address of their own. Muster's test pod is left out.
 fn list_steady_pods(pods: &[Pod]) -> impl Iterator<Item = &Pod> {
     pods.iter().filter(|pod| {
-        pod.status.conditions.is_ready()
-            && !pod.spec.host_network
-            && pod.spec.restart_policy.as_deref() == Some("Always")
+        pod.is_ready()
+            && !pod.uses_host_network()
+            && pod.spec().restart_policy.as_deref() == Some("Always")
             && !pod.metadata.is_deleted()
             && pod.metadata.label(POD_TEST).is_none()
     })
@@ -87,19 +48,19 @@ fn list_steady_pods(pods: &[Pod]) -> impl Iterator<Item = &Pod> {
 
 fn is_restarted_dns(pod: &Pod) -> bool {
     pod.metadata.label("k8s-app") == Some("kube-dns")
-        && pod.status.container_statuses.iter().any(|container| container.restarts > 0)
+        && pod.list_container_statuses().any(|container| container.restart_count > 0)
 }
 
 /// The namespace and the name of the Service for which ServiceLB runs this pod.
 fn find_service_of(pod: &Pod) -> Option<(String, String)> {
     let label =
-        |key: &str| pod.metadata.label(&format!("svccontroller.k3s.cattle.io/{key}")).map(url_encoded);
+        |key: &str| pod.metadata.label(&format!("svccontroller.k3s.cattle.io/{key}")).map(str::to_owned);
     label("svcnamespace").zip(label("svcname"))
 }
 
 /// Whether a pod is unschedulable because its host port is taken. The scheduler says so only in its message.
 fn lacks_free_port(pod: &Pod) -> bool {
-    let message = pod.status.conditions.find("PodScheduled").and_then(|condition| condition.message.as_ref());
+    let message = pod.find_condition("PodScheduled").and_then(|condition| condition.message.as_ref());
     message.is_some_and(|message| message.contains("free ports"))
 }
 
@@ -107,135 +68,154 @@ fn parse_address(ip: Option<&str>, port: u16) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip?.parse().ok()?, port))
 }
 
-fn read_policies(policies: &[Object<PolicySpec>]) -> Policies {
+fn read_policies(policies: &[NetworkPolicy]) -> Policies {
     let restricts = |direction: &str| {
-        policies.iter().flat_map(|policy| &policy.spec.policy_types).any(|kind| kind == direction)
+        policies
+            .iter()
+            .filter_map(|policy| policy.spec.as_ref()?.policy_types.as_ref())
+            .flatten()
+            .any(|kind| kind == direction)
     };
     Policies { ingress: restricts("Ingress"), egress: restricts("Egress") }
 }
 
+/// The addresses of the ready pods.
+fn list_ready(endpoints: &Endpoints) -> impl Iterator<Item = &EndpointAddress> {
+    endpoints.subsets.iter().flatten().flat_map(|subset| subset.addresses.iter().flatten())
+}
+
+fn parse_cluster_address(service: &Service, port: u16) -> Option<SocketAddr> {
+    parse_address(service.spec.as_ref()?.cluster_ip.as_deref(), port)
+}
+
 /// Where the node of this ServiceLB pod must answer HTTP. `None` if the node may rightly refuse a client.
-fn find_http_address(pod: &Pod, service: &Object<ServiceSpec>, endpoints: &Endpoints) -> Option<SocketAddr> {
-    let spec = &service.spec;
-    let is_restricted =
-        !spec.load_balancer_source_ranges.is_empty() || service.metadata.annotation(SOURCE_RANGES).is_some();
-    let mut ready = endpoints.subsets.iter().flat_map(|subset| &subset.addresses);
+fn find_http_address(pod: &Pod, service: &Service, endpoints: &Endpoints) -> Option<SocketAddr> {
+    let spec = service.spec.as_ref()?;
+    let is_restricted = spec.load_balancer_source_ranges.as_ref().is_some_and(|ranges| !ranges.is_empty())
+        || service.metadata.annotation(SOURCE_RANGES).is_some();
     let has_ready_backend = match spec.external_traffic_policy.as_deref() {
-        Some("Local") => ready.any(|address| address.node == pod.spec.node_name),
-        _ => !endpoints.subsets.is_empty(),
+        Some("Local") => list_ready(endpoints).any(|address| address.node_name.as_deref() == pod.node_name()),
+        _ => endpoints.subsets.as_ref().is_some_and(|subsets| !subsets.is_empty()),
     };
 
-    let address = parse_address(pod.status.node_address.as_deref(), 80)?;
-    let has_same_ip_family = parse_address(spec.address.as_deref(), 80)?.is_ipv4() == address.is_ipv4();
+    let address = parse_address(pod.status().host_ip.as_deref(), 80)?;
+    let has_same_ip_family = parse_cluster_address(service, 80)?.is_ipv4() == address.is_ipv4();
     (has_ready_backend && has_same_ip_family && !is_restricted).then_some(address)
 }
 
-impl KubeReader<'_> {
-    async fn find_policies(&self, namespace: &str) -> Result<Policies, KubeError> {
-        let path =
-            format!("/apis/networking.k8s.io/v1/namespaces/{namespace}/networkpolicies?resourceVersion=0");
-        Ok(read_policies(&self.read_items(&path).await?))
+async fn find_policies(api: &KubeReader<'_>, namespace: &str) -> Result<Policies, KubeError> {
+    Ok(read_policies(
+        &api.list(&Collection::within(namespace), &ListParams::default().at(ANY_VERSION)).await?,
+    ))
+}
+
+/// The address at which the machine with these pods must answer HTTP, if ServiceLB forwards a web port there.
+async fn find_ingress(
+    api: &KubeReader<'_>,
+    controller: &KubeReader<'_>,
+    pods: &[Pod],
+) -> Result<Option<SocketAddr>, KubeError> {
+    let has_web_port = |pod: &&Pod| {
+        pod.list_container_statuses().any(|container| WEB_CONTAINERS.contains(&&*container.name))
+    };
+    let Some(pod) = list_steady_pods(pods).find(has_web_port) else { return Ok(None) };
+    let Some((namespace, name)) = find_service_of(pod) else { return Ok(None) };
+
+    let service = api.get_opt(&Collection::within(&namespace), &name).await?;
+    let endpoints = controller.get_opt(&Collection::within(&namespace), &name).await?;
+    let (Some(service), Some(endpoints)) = (service, endpoints) else { return Ok(None) };
+    let policy_may_block_probe = find_policies(controller, &namespace).await?.ingress;
+    if policy_may_block_probe {
+        return Ok(None);
+    }
+    Ok(find_http_address(pod, &service, &endpoints))
+}
+
+async fn list_system_pods(api: &KubeReader<'_>, node: &str) -> Result<Vec<Pod>, KubeError> {
+    api.list(&Collection::in_system(), &on_node(node).at(ANY_VERSION)).await
+}
+
+/// The address of the cluster's DNS. `None` while DNS may still be starting: no DNS pod is ready, and none
+/// on this machine has been restarted.
+async fn find_dns_address(
+    api: &KubeReader<'_>,
+    controller: &KubeReader<'_>,
+    own_pods: &[Pod],
+) -> Result<Option<SocketAddr>, KubeError> {
+    let endpoints: Option<Endpoints> = controller.get_opt(&Collection::in_system(), DNS_SERVICE).await?;
+    let is_ready = endpoints.is_some_and(|dns| list_ready(&dns).next().is_some());
+    if !is_ready && !own_pods.iter().any(is_restarted_dns) {
+        return Ok(None);
     }
 
-    /// The address at which the machine with these pods must answer HTTP, if ServiceLB forwards a web port there.
-    async fn find_ingress(&self, controller: &Self, pods: &[Pod]) -> Result<Option<SocketAddr>, KubeError> {
-        let has_web_port = |pod: &&Pod| {
-            pod.status.container_statuses.iter().any(|container| WEB_CONTAINERS.contains(&&*container.name))
-        };
-        let Some(pod) = list_steady_pods(pods).find(has_web_port) else { return Ok(None) };
-        let Some((namespace, name)) = find_service_of(pod) else { return Ok(None) };
+    find_service_address(api, SYSTEM_NAMESPACE, DNS_SERVICE, 53).await
+}
 
-        let service = self.find_object(&format!("/api/v1/namespaces/{namespace}/services/{name}")).await?;
-        let endpoints =
-            controller.find_object(&format!("/api/v1/namespaces/{namespace}/endpoints/{name}")).await?;
-        let (Some(service), Some(endpoints)) = (service, endpoints) else { return Ok(None) };
-        let policy_may_block_probe = controller.find_policies(&namespace).await?.ingress;
-        if policy_may_block_probe {
-            return Ok(None);
+async fn find_service_address(
+    api: &KubeReader<'_>,
+    namespace: &str,
+    name: &str,
+    port: u16,
+) -> Result<Option<SocketAddr>, KubeError> {
+    let service = api.get_opt(&Collection::within(namespace), name).await?;
+    Ok(service.and_then(|service| parse_cluster_address(&service, port)))
+}
+
+/// Finds a LoadBalancer Service that has no external address because other pods use its host port. A Service
+/// with an address is served by other nodes, or by another load balancer.
+pub async fn find_portless_service(api: &KubeReader<'_>) -> Result<Option<(Target, SocketAddr)>, KubeError> {
+    let first_unscheduled = on_node("").limit(50);
+    let pods: Vec<Pod> = api.list_page(&Collection::in_system(), &first_unscheduled).await?.items;
+    let services: BTreeSet<_> =
+        pods.iter().filter(|pod| lacks_free_port(pod)).filter_map(find_service_of).collect();
+
+    for (namespace, name) in services {
+        let service = api.get_opt(&Collection::<Service>::within(&namespace), &name).await?;
+        let Some(service) = service else { continue };
+        let ingress =
+            service.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
+        if ingress.is_none_or(Vec::is_empty) {
+            // This target counts as a failure without a probe, so its address needs no port.
+            let no_port = 0;
+            let address = parse_cluster_address(&service, no_port);
+            return Ok(address.map(|at| (Target::PortlessService(format!("{namespace}/{name}")), at)));
         }
-        Ok(find_http_address(pod, &service, &endpoints))
     }
+    Ok(None)
+}
 
-    async fn list_system_pods(&self, node: &str) -> Result<Vec<Pod>, KubeError> {
-        let selector = url_encoded(&format!("spec.nodeName={node}"));
-        self.read_items(&format!("{PODS}&fieldSelector={selector}")).await
-    }
-
-    /// The address of the cluster's DNS. `None` while DNS may still be starting: no DNS pod is ready, and none
-    /// on this machine has been restarted.
-    async fn find_dns_address(
-        &self,
-        controller: &Self,
-        own_pods: &[Pod],
-    ) -> Result<Option<SocketAddr>, KubeError> {
-        let endpoints: Option<Endpoints> = controller.find_object(DNS_ENDPOINTS).await?;
-        let is_ready =
-            endpoints.iter().flat_map(|dns| &dns.subsets).any(|subset| !subset.addresses.is_empty());
-        if !is_ready && !own_pods.iter().any(is_restarted_dns) {
-            return Ok(None);
+/// The addresses that `node` probes: the API's Service, DNS, each peer's pod and ingress, and its own ingress.
+pub async fn find_network_targets(
+    api: &KubeReader<'_>,
+    controller: &KubeReader<'_>,
+    node: &str,
+    peers: &[String],
+) -> Result<NetworkTargets, KubeError> {
+    let own_pods = list_system_pods(controller, node).await?;
+    let mut addresses = Vec::new();
+    let mut add_if_found = |target: Target, address: Option<SocketAddr>| {
+        if let Some(address) = address {
+            addresses.push((target, address));
         }
+    };
 
-        self.find_service_address(DNS_SERVICE, 53).await
+    add_if_found(Target::Service, find_service_address(api, "default", "kubernetes", 443).await?);
+    add_if_found(Target::Dns, find_dns_address(api, controller, &own_pods).await?);
+    for peer in peers {
+        let pods = list_system_pods(controller, peer).await?;
+        let pod_address = list_steady_pods(&pods)
+            .find_map(|pod| parse_address(pod.status().pod_ip.as_deref(), CLOSED_PORT));
+        add_if_found(Target::Machine(peer.clone()), pod_address);
+        add_if_found(Target::Ingress(peer.clone()), find_ingress(api, controller, &pods).await?);
     }
+    add_if_found(Target::OwnIngress, find_ingress(api, controller, &own_pods).await?);
 
-    async fn find_service_address(&self, path: &str, port: u16) -> Result<Option<SocketAddr>, KubeError> {
-        let service: Option<Object<ServiceSpec>> = self.find_object(path).await?;
-        Ok(service.and_then(|service| parse_address(service.spec.address.as_deref(), port)))
-    }
+    let sources = list_steady_pods(&own_pods)
+        .map(|pod| SourcePod { name: pod.metadata.name().to_owned(), uid: pod.metadata.uid().to_owned() })
+        .collect();
 
-    /// Finds a LoadBalancer Service that has no external address because other pods use its host port. A Service
-    /// with an address is served by other nodes, or by another load balancer.
-    pub async fn find_portless_service(&self) -> Result<Option<(Target, SocketAddr)>, KubeError> {
-        let pods: Vec<Pod> = self.read_items(UNSCHEDULED_PODS).await?;
-        let services: BTreeSet<_> =
-            pods.iter().filter(|pod| lacks_free_port(pod)).filter_map(find_service_of).collect();
-
-        for (namespace, name) in services {
-            let path = format!("/api/v1/namespaces/{namespace}/services/{name}");
-            let Some(service) = self.find_object::<Value>(&path).await? else { continue };
-            if service["status"]["loadBalancer"]["ingress"][0].is_null() {
-                // This target counts as a failure without a probe, so its address needs no port.
-                let no_port = 0;
-                let address = parse_address(service["spec"]["clusterIP"].as_str(), no_port);
-                return Ok(address.map(|at| (Target::PortlessService(format!("{namespace}/{name}")), at)));
-            }
-        }
-        Ok(None)
-    }
-
-    /// The addresses that `node` probes: the API's Service, DNS, each peer's pod and ingress, and its own ingress.
-    pub async fn find_network_targets(
-        &self,
-        controller: &Self,
-        node: &str,
-        peers: &[String],
-    ) -> Result<NetworkTargets, KubeError> {
-        let own_pods = controller.list_system_pods(node).await?;
-        let mut addresses = Vec::new();
-        let mut add_if_found = |target: Target, address: Option<SocketAddr>| {
-            if let Some(address) = address {
-                addresses.push((target, address));
-            }
-        };
-
-        add_if_found(Target::Service, self.find_service_address(API_SERVICE, 443).await?);
-        add_if_found(Target::Dns, self.find_dns_address(controller, &own_pods).await?);
-        for peer in peers {
-            let pods = controller.list_system_pods(peer).await?;
-            let pod_address = list_steady_pods(&pods)
-                .find_map(|pod| parse_address(pod.status.address.as_deref(), CLOSED_PORT));
-            add_if_found(Target::Machine(peer.clone()), pod_address);
-            add_if_found(Target::Ingress(peer.clone()), self.find_ingress(controller, &pods).await?);
-        }
-        add_if_found(Target::OwnIngress, self.find_ingress(controller, &own_pods).await?);
-
-        let sources = list_steady_pods(&own_pods)
-            .map(|pod| SourcePod { name: pod.metadata.name.clone(), uid: pod.metadata.uid.clone() })
-            .collect();
-
-        let policies = controller.find_policies("kube-system").await?;
-        Ok(NetworkTargets { sources, addresses, policies })
-    }
+    let policies = find_policies(controller, "kube-system").await?;
+    Ok(NetworkTargets { sources, addresses, policies })
 }
 
 #[cfg(test)]
@@ -243,7 +223,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::objects::testing::stored;
+    use muster_kube::objects::testing::stored;
 
     #[test]
     fn a_pod_that_may_vanish_or_has_the_hosts_address_is_not_used() {

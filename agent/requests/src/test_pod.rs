@@ -3,23 +3,19 @@
 
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::{Event, Node, PodCondition, PodStatus};
+use muster_core::types::chain;
 use muster_core::types::labels::{CORDONED, POD_TEST};
-use muster_core::types::{chain, url_encoded};
+use muster_kube::objects::pod::{Pod, on_node};
+use muster_kube::objects::to_unix;
+use muster_kube::prelude::*;
+use muster_kube::quotes::unquote;
 use muster_policies::pod_tests::{Assignment, Part, PodAnswer};
-use muster_sys::edge::clock;
-use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
-
-use super::objects::node::Node;
-use super::objects::pod::{Pod, PodStatus};
-use super::objects::{Condition, Event, List};
-use super::{KubeApi, KubeError, refused};
 
 /// The prefix of a test pod's name. The name of the tested machine follows it.
 pub(crate) const TEST_POD_PREFIX: &str = "muster-test-";
-const PODS: &str = "/api/v1/namespaces/kube-system/pods";
 const CORDON_TAINT: &str = "node.kubernetes.io/unschedulable";
-const MAX_BYTES: usize = 16 << 20;
 /// Longer than the 30 s that the API waits for a webhook, because only then does its error name the webhook.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(35);
 /// The pod's `activeDeadlineSeconds`, which stops it if the server that runs the test has died.
@@ -52,13 +48,14 @@ pub fn is_fault_taint(key: &str) -> bool {
 }
 
 fn list_taints(node: &Node) -> impl Iterator<Item = &str> {
-    node.spec.taints.iter().map(|taint| taint.key.as_str())
+    node.spec.iter().flat_map(|spec| spec.taints.iter().flatten()).map(|taint| taint.key.as_str())
 }
 
 /// The result of the test, if the Node's cordon or taints already decide it.
 fn judge_node(node: &Node) -> Option<Progress> {
     // Only an operator's cordon skips the test, because Muster's own lasts until the checks after a reboot pass.
-    if node.spec.unschedulable && node.metadata.label(CORDONED).is_none() {
+    let is_cordoned = node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
+    if is_cordoned && node.metadata.label(CORDONED).is_none() {
         return Some(Progress::Skipped("the Node is cordoned".to_owned()));
     }
 
@@ -67,21 +64,20 @@ fn judge_node(node: &Node) -> Option<Progress> {
 }
 
 fn runs_with_address(pod: &Pod) -> bool {
-    let runs = pod.status.container_statuses.iter().any(|container| container.state.running.is_some());
-    runs && !pod.spec.host_network && pod.status.address.is_some()
+    pod.has_running_container() && !pod.uses_host_network() && pod.status().pod_ip.is_some()
 }
 
 /// Whether the Node is at its pod limit. The scheduler could then evict a pod of a lower priority for the test.
 fn is_full(node: &Node, pods: &[Pod]) -> bool {
-    let other_pods =
-        pods.iter().filter(|pod| !pod.has_ended() && !pod.metadata.labels.contains_key(POD_TEST));
-    let limit = node.status.allocatable.pods.as_ref().and_then(|text| text.parse().ok());
+    let other_pods = pods.iter().filter(|pod| !pod.has_ended() && pod.metadata.label(POD_TEST).is_none());
+    let limit =
+        node.status.as_ref().and_then(|status| status.allocatable.as_ref()?.get("pods")?.0.parse().ok());
     limit.is_some_and(|limit: usize| other_pods.count() >= limit)
 }
 
 /// Whether the pod is unscheduled because the Node is full, or because an admission policy has changed the pod.
 /// Neither is a fault of the Node. A pod that is unschedulable only because of a taint does not excuse the Node.
-fn excuses_node(condition: &Condition) -> bool {
+fn excuses_node(condition: &PodCondition) -> bool {
     let message = condition.message.as_deref().unwrap_or_default();
     match condition.reason.as_deref() {
         Some("Unschedulable") => message.contains("Insufficient") || !message.contains("taint"),
@@ -92,10 +88,10 @@ fn excuses_node(condition: &Condition) -> bool {
 
 /// Judges a test pod that does not run. `warning` is its newest Warning event.
 fn judge_pod(pod: &Pod, warning: Option<String>) -> Progress {
-    let PodStatus { reason, message, conditions, .. } = &pod.status;
+    let PodStatus { reason, message, conditions, .. } = pod.status();
     let message = message.as_deref().unwrap_or_default();
 
-    if let Some(condition) = conditions.0.iter().find(|condition| excuses_node(condition)) {
+    if let Some(condition) = conditions.iter().flatten().find(|condition| excuses_node(condition)) {
         return Progress::Skipped(condition.message.clone().unwrap_or_default());
     }
     // The kubelet has rejected the pod for lack of a resource, as in `OutOfmemory`.
@@ -110,7 +106,7 @@ fn judge_pod(pod: &Pod, warning: Option<String>) -> Progress {
 
     match warning.or_else(|| reason.as_ref().map(|reason| format!("{reason}: {message}"))) {
         Some(warning) => Progress::Blocked(Part::Start, warning),
-        None if pod.spec.node_name.is_none() => Progress::Waiting("the scheduler has not placed the pod"),
+        None if pod.node_name().is_none() => Progress::Waiting("the scheduler has not placed the pod"),
         None => Progress::Waiting("the kubelet has not started the pod"),
     }
 }
@@ -137,45 +133,33 @@ impl TestPod<'_> {
         format!("{TEST_POD_PREFIX}{}", self.assignment.node)
     }
 
-    fn pod_path(&self) -> String {
-        format!("{PODS}/{}", url_encoded(&self.name()))
-    }
-
-    fn node_path(&self) -> String {
-        format!("/api/v1/nodes/{}", url_encoded(&self.assignment.node))
-    }
-
     /// # Errors
     /// If the API cannot be read, which says nothing about the Node.
     pub async fn advance(&self) -> Result<Progress, KubeError> {
-        let node: Node = self.api.read(&self.node_path(), MAX_BYTES, "the Node").await?;
+        let node: Node = self.api.get(&Collection::all(), &self.assignment.node).await?;
         if let Some(progress) = judge_node(&node) {
             return Ok(progress);
         }
 
-        let selector = url_encoded(&format!("spec.nodeName={}", self.assignment.node));
-        let path = format!("/api/v1/pods?resourceVersion=0&fieldSelector={selector}");
-        let pods: List<Pod> = self.api.read(&path, MAX_BYTES, "the list of pods").await?;
-        let test_started_at = clock::utc(self.assignment.since);
+        let pods = self.api.list(&Collection::all(), &on_node(&self.assignment.node).at("0")).await?;
         let is_new =
-            |pod: &Pod| pod.status.start_time.as_ref().is_some_and(|start| *start >= test_started_at);
-        if pods.items.iter().any(|pod| is_new(pod) && runs_with_address(pod)) {
+            |pod: &Pod| to_unix(&pod.status().start_time).is_some_and(|start| start >= self.assignment.since);
+        if pods.iter().any(|pod| is_new(pod) && runs_with_address(pod)) {
             return Ok(self.check_kubelet_access().await);
         }
-        if is_full(&node, &pods.items) {
+        if is_full(&node, &pods) {
             return Ok(Progress::Skipped("the Node is full".to_owned()));
         }
 
-        match self.api.read::<Pod>(&self.pod_path(), MAX_BYTES, "the test pod").await {
-            Ok(pod) => self.follow_pod(&node, &pod).await,
-            Err(KubeError::Status { status: 404, .. }) => self.create(&node).await,
-            Err(error) => Err(error),
+        match self.api.get_opt(&Collection::in_system(), &self.name()).await? {
+            Some(pod) => self.follow_pod(&node, &pod).await,
+            None => self.create(&node).await,
         }
     }
 
     async fn follow_pod(&self, node: &Node, pod: &Pod) -> Result<Progress, KubeError> {
         // The label holds the start time of the test for which the pod was created.
-        if pod.metadata.labels.get(POD_TEST) != Some(&self.assignment.since.to_string()) {
+        if pod.metadata.label(POD_TEST) != Some(self.assignment.since.to_string().as_str()) {
             self.delete().await?;
             return Ok(Progress::Waiting("the pod of an earlier test is still there"));
         }
@@ -183,9 +167,9 @@ impl TestPod<'_> {
             return Ok(self.check_kubelet_access().await);
         }
 
-        let pod_selector = format!("involvedObject.uid={},type=Warning", pod.metadata.uid);
+        let pod_selector = format!("involvedObject.uid={},type=Warning", pod.metadata.uid());
         let mut warning = self.find_newest_event("kube-system", &pod_selector).await?;
-        if node.spec.pod_network.is_none() {
+        if node.spec.as_ref().is_none_or(|spec| spec.pod_cidr.is_none()) {
             let node_selector =
                 format!("involvedObject.name={},reason=CIDRNotAvailable", self.assignment.node);
             if let Some(event) = self.find_newest_event("default", &node_selector).await? {
@@ -201,17 +185,18 @@ impl TestPod<'_> {
     }
 
     async fn find_newest_event(&self, namespace: &str, selector: &str) -> Result<Option<String>, KubeError> {
-        let path = format!("/api/v1/namespaces/{namespace}/events?fieldSelector={}", url_encoded(selector));
-        let events: List<Event> = self.api.read(&path, MAX_BYTES, "the list of Events").await?;
+        let events: Vec<Event> =
+            self.api.list(&Collection::within(namespace), &ListParams::default().fields(selector)).await?;
         // A `BackOff` event reports only that the kubelet waits before a retry, and not why.
-        let causes = events.items.iter().filter(|event| event.reason.as_deref() != Some("BackOff"));
+        let causes = events.iter().filter(|event| event.reason.as_deref() != Some("BackOff"));
         Ok(causes.max_by_key(|event| &event.last_timestamp).map(describe_event))
     }
 
     async fn check_kubelet_access(&self) -> Progress {
-        let cause = match self.api.get(&format!("{}/proxy/healthz", self.node_path()), MAX_BYTES).await {
-            Ok(answer) if answer.status == 200 => return Progress::Passed,
-            Ok(answer) => super::message(&answer),
+        let cause = match self.api.reach_kubelet(&self.assignment.node).await {
+            Ok(()) => return Progress::Passed,
+            Err(KubeError::Status { message, .. }) => message,
+            Err(KubeError::Http(error)) => chain(&error),
             Err(error) => chain(&error),
         };
         Progress::Blocked(
@@ -227,14 +212,14 @@ impl TestPod<'_> {
             return Ok(Progress::Skipped("its pause image has an unusual name".to_owned()));
         }
 
-        let manifest = self.build_manifest(node).to_string().into_bytes();
-        let answer =
-            self.api.write_within(CREATE_TIMEOUT, WriteMode::Create, PODS, manifest, MAX_BYTES).await?;
-
-        Ok(match answer.status {
-            200..=202 | 409 => Progress::Waiting("the pod has not started"),
-            status => judge_refusal(status, super::message(&answer)),
-        })
+        let pods = Collection::<Pod>::in_system();
+        match self.api.create_slowly(&pods, &self.build_manifest(node), CREATE_TIMEOUT).await {
+            Ok(()) | Err(KubeError::Status { status: 409, .. }) => {
+                Ok(Progress::Waiting("the pod has not started"))
+            }
+            Err(KubeError::Status { status, message, .. }) => Ok(judge_refusal(status, message)),
+            Err(error) => Err(error),
+        }
     }
 
     /// The pod meets the `restricted` Pod Security Standard, and passes the scheduler like any other.
@@ -246,7 +231,7 @@ impl TestPod<'_> {
         let this_node =
             json!({ "matchFields": [{ "key": "metadata.name", "operator": "In", "values": [name] }] });
         let owner = json!({
-            "apiVersion": "v1", "kind": "Node", "name": name, "uid": node.metadata.uid, "controller": true,
+            "apiVersion": "v1", "kind": "Node", "name": name, "uid": node.metadata.uid(), "controller": true,
         });
         let security = json!({
             "runAsNonRoot": true, "runAsUser": 65535, "allowPrivilegeEscalation": false,
@@ -271,27 +256,17 @@ impl TestPod<'_> {
     }
 
     pub async fn delete(&self) -> Result<(), KubeError> {
-        let options = json!({ "kind": "DeleteOptions", "apiVersion": "v1" });
-        let answer = self.api.send_delete(&self.pod_path(), &options, MAX_BYTES).await?;
-
-        match answer.status {
-            200 | 202 | 404 => Ok(()),
-            _ => Err(refused("the deletion of the test pod", &answer)),
-        }
+        self.api.delete(&Collection::<Pod>::in_system(), &self.name(), DeleteIf::Exists).await.map(drop)
     }
 
     /// Writes the test's result into an annotation of the Node, or removes it. The patch goes to the `status`
     /// subresource, which webhooks for Nodes rarely check.
     pub async fn write_answer(&self, answer: Option<&PodAnswer>) -> Result<(), KubeError> {
         let value = answer.map(|answer| json!(answer).to_string());
-        let patch = json!({ "metadata": { "annotations": { POD_TEST: value } } }).to_string().into_bytes();
-        let path = format!("{}/status", self.node_path());
-        let written = self.api.write(WriteMode::Merge, &path, patch, MAX_BYTES).await?;
-
-        match written.status {
-            200 | 404 => Ok(()),
-            _ => Err(refused("the result of the pod test", &written)),
-        }
+        let patch = json!({ "metadata": { "annotations": { POD_TEST: value } } });
+        let nodes = Collection::<Node>::all();
+        unless_missing(self.api.patch_status(&nodes, &self.assignment.node, Patch::Merge(&patch)).await)
+            .map(drop)
     }
 }
 
@@ -309,7 +284,7 @@ fn drop_ids(message: &str) -> String {
     for id in ids {
         message = message.replace(&format!(" \"{id}\""), "").replace(&id, "ID");
     }
-    super::quotes::unquote(&message)
+    unquote(&message)
 }
 
 #[cfg(test)]

@@ -10,20 +10,21 @@ use muster_core::k3s::K3sRole;
 use muster_core::types::Known;
 use muster_k3s::Paths;
 use muster_kube::KubeReader;
+use muster_kube::counts::Kind;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::{clock, fs};
 use serde::{Deserialize, Serialize};
 
 use super::timeouts::find_drill_timeout;
 
-/// The kinds of object that are counted: the name in etcd's keys, and the API path.
-const COUNTED_KINDS: [(&str, &str); 6] = [
-    ("namespaces", "/api/v1/namespaces"),
-    ("configmaps", "/api/v1/configmaps"),
-    ("secrets", "/api/v1/secrets"),
-    ("serviceaccounts", "/api/v1/serviceaccounts"),
-    ("deployments", "/apis/apps/v1/deployments"),
-    ("clusterroles", "/apis/rbac.authorization.k8s.io/v1/clusterroles"),
+/// The kinds of object that are counted. Each has its name in etcd's keys.
+const COUNTED_KINDS: [(&str, Kind); 6] = [
+    ("namespaces", Kind::Namespaces),
+    ("configmaps", Kind::ConfigMaps),
+    ("secrets", Kind::Secrets),
+    ("serviceaccounts", Kind::ServiceAccounts),
+    ("deployments", Kind::Deployments),
+    ("clusterroles", Kind::ClusterRoles),
 ];
 
 /// The address of the sandbox's API, and the number of objects of each kind that it must have.
@@ -65,13 +66,13 @@ async fn count_objects(sandbox: &Path) -> anyhow::Result<u64> {
         tokio::time::sleep(Duration::from_millis(250)).await;
     };
     let mut total = 0;
-    for (kind, path) in COUNTED_KINDS {
-        let expected = wanted.objects.get(kind).copied().unwrap_or_default();
+    for (name, kind) in COUNTED_KINDS {
+        let expected = wanted.objects.get(name).copied().unwrap_or_default();
         if expected == 0 {
             continue;
         }
-        let found = api.count(&format!("{path}?limit=1")).await.into_result()?.unwrap_or(0) as u64;
-        ensure!(found >= expected, "its API has {found} {kind}, and the backup {expected}");
+        let found = api.count(kind, None).await.into_result()?.unwrap_or(0) as u64;
+        ensure!(found >= expected, "its API has {found} {name}, and the backup {expected}");
         total += found;
     }
     Ok(total)

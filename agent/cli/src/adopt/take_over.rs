@@ -29,7 +29,7 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
     let server = ServingServer::here(ctx, "muster adopt --take-over")?;
     let (http, runtime) = (Http::new(), runtime()?);
     let api = runtime.block_on(ready_api(ctx, &http)).context("the API of this server takes no requests")?;
-    let nodes = runtime.block_on(api.nodes(/* label selector */ ""))?;
+    let nodes = runtime.block_on(api.all_nodes())?;
     let machines = server.status.machines();
     let lacks_muster =
         |node: &NodeInfo| !machines.iter().any(|machine| machine.live && machine.name == node.name);

@@ -141,7 +141,7 @@ async fn rebind_on(node: &str) -> anyhow::Result<()> {
     let api = KubeApi::new(&http, ([127, 0, 0, 1], 6443).into(), Vec::new(), certificate);
 
     let (plan, target) = check(&api, &parse_claim("shop/data").unwrap(), node, &[]).await?;
-    api.rebind(&plan, &target, &[]).await
+    move_claim(&api, &plan, &target, &[]).await
 }
 
 async fn expect_refusal(words: &str) {

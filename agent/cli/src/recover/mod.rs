@@ -38,6 +38,7 @@ use muster_core::types::{Known, yes_or_no};
 use muster_k3s::Paths;
 use muster_k3s::data::reset::wal;
 use muster_kube::KubeApi;
+use muster_kube::counts::Kind;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::{clock, fs};
 
@@ -402,8 +403,8 @@ async fn count_objects(paths: &Paths, loopback: IpAddr) -> String {
         Known::Unknown(unread) => return unread.to_string(),
     };
     let mut counts = Vec::new();
-    for what in ["namespaces", "nodes", "pods"] {
-        counts.push(match api.count(&format!("/api/v1/{what}")).await {
+    for (what, kind) in [("namespaces", Kind::Namespaces), ("nodes", Kind::Nodes), ("pods", Kind::Pods)] {
+        counts.push(match api.count(kind, None).await {
             Known::Yes(count) => format!("{count} {what}"),
             Known::Absent => format!("{what}: the API does not answer"),
             Known::Unknown(unread) => format!("{what}: {}", unread.cause),

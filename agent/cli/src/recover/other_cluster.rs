@@ -11,18 +11,19 @@ use muster_core::ledger::Record;
 use muster_core::status::Status;
 use muster_core::types::SUPERVISOR_PORT;
 use muster_kube::KubeApi;
+use muster_kube::counts::Kind;
 use muster_sys::edge::http::Http;
 
 use crate::local_k3s::LocalK3s;
 
-/// The usual places for users' objects: the kind, the API path, and how many objects a new cluster has there.
-const INITIAL_OBJECT_COUNTS: [(&str, &str, usize); 6] = [
-    ("namespaces", "/api/v1/namespaces", 4),
-    ("volumes", "/api/v1/persistentvolumes", 0),
-    ("pods", "/api/v1/namespaces/default/pods", 0),
-    ("Deployments", "/apis/apps/v1/namespaces/default/deployments", 0),
-    ("Secrets", "/api/v1/namespaces/default/secrets", 0),
-    ("ConfigMaps", "/api/v1/namespaces/default/configmaps", 1),
+/// The usual places for users' objects: a name, the kind, its namespace, and how many objects a new cluster has there.
+const INITIAL_OBJECT_COUNTS: [(&str, Kind, Option<&str>, usize); 6] = [
+    ("namespaces", Kind::Namespaces, None, 4),
+    ("volumes", Kind::Volumes, None, 0),
+    ("pods", Kind::Pods, Some("default"), 0),
+    ("Deployments", Kind::Deployments, Some("default"), 0),
+    ("Secrets", Kind::Secrets, Some("default"), 0),
+    ("ConfigMaps", Kind::ConfigMaps, Some("default"), 1),
 ];
 
 /// Fails if another server of the present cluster is live, or if that cluster may be in use. The flag
@@ -61,9 +62,9 @@ async fn check_emptiness(ctx: &Invocation) -> anyhow::Result<()> {
     let api = KubeApi::local(&http, K3sRole::Server, &paths, SocketAddr::new(loopback, SUPERVISOR_PORT));
     let api = api.required("this machine is not its server")?;
 
-    for (kind, path, initial_count) in INITIAL_OBJECT_COUNTS {
-        let count = api.count(path).await.required("its API does not answer")?;
-        ensure!(count <= initial_count, "somebody has added {kind}");
+    for (name, kind, namespace, initial_count) in INITIAL_OBJECT_COUNTS {
+        let count = api.count(kind, namespace).await.required("its API does not answer")?;
+        ensure!(count <= initial_count, "somebody has added {name}");
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ impl KubeletArguments {
         let http = Http::new();
         let nodes = runtime()?.block_on(async {
             let api = ready_api(ctx, &http).await.context("the API of this server takes no requests")?;
-            anyhow::Ok(api.nodes_as_written("").await?)
+            anyhow::Ok(api.all_nodes_as_written().await?)
         })?;
 
         let mut by_name = BTreeMap::new();

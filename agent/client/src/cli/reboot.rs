@@ -25,8 +25,6 @@ use super::terminal::screen;
 use super::{DONE, FAILED, Invocation};
 
 const NODE_LIST_INTERVAL: Duration = Duration::from_secs(3);
-/// The label selector that matches every Node.
-const ALL_NODES: &str = "";
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct RebootArgs {
@@ -54,7 +52,7 @@ pub fn reboot_by_kubeconfig(ctx: &Invocation, remote: &Remote, args: &RebootArgs
 
 pub fn reboot(ctx: &Invocation, cluster: Cluster<'_>, args: &RebootArgs) -> anyhow::Result<u8> {
     let Cluster { status, api, runtime, .. } = &cluster;
-    let nodes = runtime.block_on(api.nodes_as_written(ALL_NODES))?;
+    let nodes = runtime.block_on(api.all_nodes_as_written())?;
     let selected = select_nodes(&nodes, &args.names)?;
     if args.cancel {
         return cancel_reboots(&cluster, selected);
@@ -91,7 +89,7 @@ pub fn follow_reboots(
     let mut next_list_at = Instant::ZERO;
     let answer = follow_with_ticket(ctx, Follow { wait, ..Follow::default() }, &ticket, &mut |status| {
         if clock::now() >= next_list_at {
-            current_nodes = runtime.block_on(api.nodes_as_written(ALL_NODES)).ok();
+            current_nodes = runtime.block_on(api.all_nodes_as_written()).ok();
             next_list_at = clock::now() + NODE_LIST_INTERVAL;
         }
         build_receipt(status, &ordered, current_nodes.as_deref())

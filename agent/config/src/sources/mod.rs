@@ -47,8 +47,11 @@ pub struct Env {
     pub(super) token: Option<Secret>,
     pub(super) credentials: Option<PathBuf>,
     config_dir: Option<PathBuf>,
-    /// The first file of `KUBECONFIG`.
-    pub kubeconfig: Option<PathBuf>,
+    /// The files of `KUBECONFIG`.
+    pub kubeconfigs: Vec<PathBuf>,
+    /// `HTTPS_PROXY`, which may have a password.
+    pub https_proxy: Option<Secret>,
+    pub no_proxy: Option<String>,
     /// A revision to use in place of the saved one.
     revision: Option<Revision>,
     /// Values imported from the servers' files, to use in place of the saved ones.
@@ -139,8 +142,16 @@ impl Env {
             "MUSTER_TOKEN" => self.token = Some(Secret::new(value)),
             "MUSTER_CONFIG_DIR" => self.config_dir = (!value.trim().is_empty()).then(|| value.into()),
             "KUBECONFIG" => {
-                self.kubeconfig = std::env::split_paths(&value).find(|file| !file.as_os_str().is_empty())
+                self.kubeconfigs =
+                    std::env::split_paths(&value).filter(|file| !file.as_os_str().is_empty()).collect();
             }
+            // As in Go, the name in capitals wins.
+            "HTTPS_PROXY" if !value.is_empty() => self.https_proxy = Some(Secret::new(value)),
+            "https_proxy" if !value.is_empty() && self.https_proxy.is_none() => {
+                self.https_proxy = Some(Secret::new(value))
+            }
+            "NO_PROXY" if !value.is_empty() => self.no_proxy = Some(value),
+            "no_proxy" if self.no_proxy.is_none() => self.no_proxy = Some(value),
             "CREDENTIALS_DIRECTORY" => self.credentials = Some(value.into()),
             name if name.starts_with("MUSTER_") => {
                 self.variables.insert(name.to_owned(), value);

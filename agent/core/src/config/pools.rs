@@ -60,8 +60,15 @@ impl Pools {
     /// The labels and taints of one Node. Its named pool wins over its role's: the named pool's taints come first,
     /// because the first of two conflicting taints is applied.
     pub fn for_node(&self, is_server: bool, name: Option<&str>) -> Pool {
-        let mut merged =
-            self.by_name.get(if is_server { SERVERS } else { AGENTS }).cloned().unwrap_or_default();
+        self.for_role(if is_server { SERVERS } else { AGENTS }, name)
+    }
+
+    pub fn for_agent(&self, name: Option<&str>) -> Pool {
+        self.for_role(AGENTS, name)
+    }
+
+    fn for_role(&self, role: &str, name: Option<&str>) -> Pool {
+        let mut merged = self.by_name.get(role).cloned().unwrap_or_default();
         if let Some(named) = name.and_then(|name| self.find_named(name)) {
             merged.labels.extend(named.labels.clone());
             merged.taints = [named.taints.clone(), merged.taints].concat();

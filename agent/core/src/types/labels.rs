@@ -23,6 +23,9 @@ pub const DESTROYED: &str = "muster.internal/destroyed";
 pub const CLUSTER_TOKEN: &str = "muster.internal/cluster-token";
 /// Node annotation with the PVCs that would be lost with its machine. A label of this name marks such a Node.
 pub const LOCAL_CLAIMS: &str = "muster.internal/local-claims";
+/// Annotation on a volume whose claim is being replaced. It holds the new claim, so that the replacement survives
+/// a crash between the deletion of the old claim and the creation of the new one.
+pub const REPLACEMENT: &str = "muster.internal/replacement";
 /// Annotation on a PVC or its storage class, which says that the data of a local volume may be lost.
 pub const EXPENDABLE: &str = "muster.internal/expendable";
 /// A label on the test pod, naming the test request. Also the annotation on an agent's Node with the result.

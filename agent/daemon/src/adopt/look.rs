@@ -13,8 +13,6 @@ use muster_sys::edge::http::Http;
 use super::flags::K3sFlags;
 use super::{Etcd, FoundCluster, Machine, Storage, running, service};
 
-const ALL_NODES: &str = "";
-
 /// Returns `paths` with the data directory that the other tool's k3s uses.
 pub fn with_foreign_data_dir(paths: Paths, role: K3sRole) -> Paths {
     let running = running::find(&paths).filter(|found| found.role == role).and_then(|found| found.data_dir);
@@ -60,7 +58,7 @@ pub fn explain_silent_api(paths: &Paths, role: K3sRole) -> String {
 
 pub async fn look(http: &Http, paths: &Paths) -> anyhow::Result<FoundCluster> {
     let api = local_api(http, paths, K3sRole::Server)?;
-    let nodes = api.nodes(ALL_NODES).await.with_context(|| explain_silent_api(paths, K3sRole::Server))?;
+    let nodes = api.all_nodes().await.with_context(|| explain_silent_api(paths, K3sRole::Server))?;
     let has_etcd_role = nodes.iter().any(|node| node.roles.iter().any(|role| role == "etcd"));
     let machines: Vec<Machine> = nodes.into_iter().map(describe_node).collect();
     let is_there = |file: &str| fs::known_there(&paths.data_dir.join("server/db").join(file)).into_result();

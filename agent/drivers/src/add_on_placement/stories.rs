@@ -5,7 +5,7 @@ use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Record;
 use muster_core::types::labels::CLUSTER_TOKEN;
 use muster_kube::CONTROL_PLANE;
-use muster_kube::add_ons::confinement::{BINDINGS, NAME, POLICIES};
+use muster_kube::protection::confinement::NAME;
 use muster_policies::add_on_placement::{AddOnPlacement, MOVED_FROM};
 use muster_sys::edge::clock;
 use serde_json::{Value, json};
@@ -13,6 +13,8 @@ use serde_json::{Value, json};
 use muster_daemon::engine::testing::Need::{Answers, Lease, Own};
 use muster_daemon::engine::testing::{Expected, Outside, OwnFact, Story, claims_of, survives_every_fault};
 
+const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/mutatingadmissionpolicies";
+const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/mutatingadmissionpolicybindings";
 const SERVER: &str = "/api/v1/nodes/node1";
 const SPARE: &str = "/api/v1/nodes/node2";
 const WORKER: &str = "/api/v1/nodes/node3";

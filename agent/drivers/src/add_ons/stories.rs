@@ -4,8 +4,8 @@ use muster_core::decide::Observed;
 use muster_core::gossip::Claim;
 use muster_core::ledger::Record;
 use muster_core::types::labels::FAST_FAILOVER;
-use muster_kube::add_ons::OLD_TRAEFIK_VALUES;
 use muster_policies::add_ons::{AddOnStep, AddOns, MARK};
+use muster_requests::add_ons::{OLD_TRAEFIK_VALUES, change_add_ons, read_add_ons};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::HttpResponse;
 use serde_json::json;
@@ -78,7 +78,7 @@ impl Story for World {
 
     fn prepare(&mut self, outside: &mut Outside, _: &mut Record) {
         let created = if *self == Self::GivesBack { 0 } else { clock::wall_seconds() };
-        outside.api.put(NAMESPACE, json!({ "metadata": { "creationTimestamp": clock::utc(created) } }));
+        outside.api.put(NAMESPACE, json!({ "metadata": { "creationTimestamp": clock::utc(created) + "Z" } }));
         let of_k3s = json!({ "annotations": { "objectset.rio.cattle.io/owner-name": self.name() } });
         let mut deployment = json!({ "metadata": of_k3s, "spec": { "replicas": 2 } });
         let mut container = json!({ "name": self.name() });
@@ -160,12 +160,12 @@ fn the_driver_survives_every_fault() {
 #[test]
 fn values_that_a_user_has_just_changed_are_not_deleted() {
     let machine = Machine::new(World::MovesValues);
-    let found = machine.call_api(async |api| api.read_add_ons().await.unwrap());
+    let found = machine.call_api(async |api| read_add_ons(api).await.unwrap());
     machine.with_story(|_, outside| {
         outside.api.merge(OLD_CONFIG, &json!({ "spec": { "valuesContent": "mine" } }))
     });
 
-    let result = machine.call_api(async |api| api.change_add_ons(&found, &AddOnStep::MoveValues).await);
+    let result = machine.call_api(async |api| change_add_ons(api, &found, &AddOnStep::MoveValues).await);
     assert!(result.is_err() && machine.with_story(|_, outside| outside.api.has(OLD_CONFIG)));
 }
 

@@ -18,8 +18,8 @@ use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
 use muster_core::feature::View;
 use muster_core::types::Instant;
-use muster_kube::failover::BackendObjects;
 use muster_policies::failover::{Failover, FailoverStep, Origin, Targets, is_on, list_targets};
+use muster_requests::failover::{BackendObjects, mark_not_ready, record_origin};
 use muster_sys::edge::net::sockets;
 use muster_sys::edge::{clock, fs};
 use tokio::sync::watch;
@@ -136,7 +136,7 @@ impl Driver for FailoverDriver {
             }
             FailoverStep::MarkAsNew => {
                 let writer = controls.reader().into_writer(&step)?;
-                writer.kube().required(NO_ADMIN)?.record_origin().await?;
+                record_origin(&writer.kube().required(NO_ADMIN)?).await?;
                 self.origin.output.publish(Some(Origin::Annotated));
                 Ok(Outcome::Done)
             }
@@ -144,7 +144,7 @@ impl Driver for FailoverDriver {
                 let objects = self.objects.clone().context("the pods were not read")?;
                 let writer = controls.reader().into_writer(&step)?;
                 let mark = async move {
-                    writer.kube().required(NO_ADMIN)?.mark_not_ready(&objects, &marks, &cause).await?;
+                    mark_not_ready(&writer.kube().required(NO_ADMIN)?, &objects, &marks, &cause).await?;
                     Ok(clock::now())
                 };
                 Ok(controls.start_job(mark, |driver: &mut Self, ended| driver.valid_from = ended))

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::types::{Instant, Known, chain};
-use muster_kube::failover::BackendObjects;
 use muster_policies::failover::Origin;
+use muster_requests::failover::{BackendObjects, read_backends, read_origin};
 use muster_sys::edge::clock;
 
 use muster_daemon::engine::client::Reader;
@@ -31,7 +31,7 @@ impl Sensor for OriginSensor {
     /// Keeps the last answer while the API is down, because that is when failover needs it.
     async fn read(&mut self, output: &Output<Option<Origin>>) -> Duration {
         let Known::Yes(api) = self.0.kube() else { return RETRY_INTERVAL };
-        match api.read_origin().await {
+        match read_origin(&api).await {
             Ok(origin) => {
                 output.publish(Some(origin));
                 ORIGIN_INTERVAL
@@ -82,7 +82,7 @@ impl Sensor for BackendSensor {
     async fn read(&mut self, output: &Output<Option<BackendReading>>) -> Duration {
         let began = clock::now();
         let Known::Yes(api) = self.reader.kube() else { return RETRY_INTERVAL };
-        let objects = match api.read_backends(&self.machines).await {
+        let objects = match read_backends(&api, &self.machines).await {
             Ok(objects) => Arc::new(objects),
             Err(error) => {
                 tracing::debug!(error = %chain(&error), "the pods of unreachable machines were not read");

@@ -70,7 +70,10 @@ impl Story for World {
             record.data = Data::member(Role::Agent, record.certificate.as_ref().unwrap());
         }
         let api = &mut outside.api;
-        api.put(NAMESPACE, json!({ "metadata": { "creationTimestamp": clock::utc(clock::wall_seconds()) } }));
+        api.put(
+            NAMESPACE,
+            json!({ "metadata": { "creationTimestamp": clock::utc(clock::wall_seconds()) + "Z" } }),
+        );
         let addresses = json!([{ "type": "InternalIP", "address": address(3) }]);
         api.merge("/api/v1/nodes/node3", &json!({ "status": { "addresses": addresses } }));
 

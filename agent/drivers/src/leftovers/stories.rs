@@ -7,6 +7,7 @@ use muster_core::types::labels::POD_TEST;
 use muster_kube::CONTROL_PLANE;
 use muster_kube::orders::REBOOT;
 use muster_policies::leftovers::LeftoverKind::{self, RebootOrder, RepairSecret, TestAnswer, TestPod};
+use muster_requests::leftovers::{find_leftovers, remove_leftover};
 use muster_sys::edge::http::HttpResponse;
 use serde_json::{Value, json};
 
@@ -81,17 +82,17 @@ fn the_driver_survives_every_fault() {
 #[test]
 fn an_order_that_was_given_after_the_reading_stays() {
     let machine = Machine::new(World(RebootOrder));
-    let found = machine.call_api(async |api| api.find_leftovers().await.unwrap());
+    let found = machine.call_api(async |api| find_leftovers(api).await.unwrap());
     let spent = found.iter().find(|leftover| leftover.kind == RebootOrder).unwrap();
     machine.with_story(|_, outside| outside.api.merge(NODE, &build_node(json!({ REBOOT: "second" }))));
 
-    machine.call_api(async |api| api.remove_leftover(spent).await.unwrap());
+    machine.call_api(async |api| remove_leftover(api, spent).await.unwrap());
     assert_eq!(machine.with_story(|_, outside| count_annotations(outside, NODE)), 1);
 }
 
 #[test]
 fn only_a_secret_that_cannot_be_decrypted_is_passed_over() {
-    let find = |world: Idle| Machine::new(world).call_api(async |api| api.find_leftovers().await.ok());
+    let find = |world: Idle| Machine::new(world).call_api(async |api| find_leftovers(api).await.ok());
     fn fail_secret(outside: &mut Outside, request: &Request, status: u16) -> Option<HttpResponse> {
         outside.api.put(NODE, build_node(json!({})));
         (request.uri().path() == SECRET).then(|| reply(status, "{}"))
@@ -107,5 +108,5 @@ fn an_order_stays_while_the_boot_of_its_machine_is_unknown() {
     let node = json!({ "metadata": { "annotations": { REBOOT: "first" } } });
     machine.with_story(|_, outside| outside.api.put(NODE, node));
 
-    assert_eq!(machine.call_api(async |api| api.find_leftovers().await.unwrap()), []);
+    assert_eq!(machine.call_api(async |api| find_leftovers(api).await.unwrap()), []);
 }

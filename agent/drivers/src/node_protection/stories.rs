@@ -6,9 +6,9 @@ use muster_core::founding::testing::id;
 use muster_core::gossip::Claim;
 use muster_core::ledger::Record;
 use muster_core::types::labels::{CLUSTER_TOKEN, DESTROYED, ORDER, OUT_OF_SERVICE};
+use muster_daemon::engine::testing::{BINDINGS, POLICIES};
 use muster_kube::orders::{LEAVE, REBOOT};
 use muster_kube::protection::policy::{NAME, Stage, build_binding, build_policy};
-use muster_kube::protection::{BINDINGS, POLICIES};
 use muster_kube::{ETCD_NAME, ETCD_REMOVAL, NodeInfo};
 use muster_sys::edge::http::HttpResponse;
 use serde_json::json;
@@ -122,7 +122,7 @@ impl Story for World {
 /// A Node by its name, and from the list.
 fn read_both_ways(machine: &Machine<World>, name: &str) -> [NodeInfo; 2] {
     machine.call_api(async |api| {
-        let listed = api.nodes("").await.unwrap().into_iter().find(|node| node.name == name);
+        let listed = api.all_nodes().await.unwrap().into_iter().find(|node| node.name == name);
         [api.node(name).await.required("no Node").unwrap(), listed.unwrap()]
     })
 }
@@ -169,7 +169,7 @@ fn a_node_with_an_order_is_unknown_while_the_policy_cannot_be_asked() {
     machine.with_story(|_, outside| outside.api.merge(FORGED, &order));
 
     machine.call_api(async |api| {
-        assert!(api.node("node2").await.is_unknown() && api.nodes("").await.is_err());
+        assert!(api.node("node2").await.is_unknown() && api.all_nodes().await.is_err());
         assert!(api.node("node3").await.yes().is_some());
     });
 }

@@ -7,8 +7,10 @@ use muster_core::k3s::K3sRole;
 use muster_core::types::Instant;
 use muster_k3s::service::network_probe::{self, NetworkProbe};
 use muster_k3s::service::pod_network::find_namespace;
-use muster_kube::network_targets::{NetworkTargets, SourcePod};
 use muster_policies::pod_tests::network::{ProbeResult, Round, Target};
+use muster_requests::network_targets::{
+    NetworkTargets, SourcePod, find_network_targets, find_portless_service,
+};
 use muster_sys::edge::systemd::InitKind;
 use muster_sys::edge::{clock, task};
 use tokio::sync::watch;
@@ -62,14 +64,14 @@ impl Prober {
         let Peers { machines: peers, floating } = self.peers.borrow_and_update().clone();
         let api = self.reader.kube().required("k3s has not written its certificates")?;
         let controller = api.as_network_controller(&self.reader.paths).required("k3s has no controller")?;
-        let mut targets = api.find_network_targets(&controller, &self.node, &peers).await?;
+        let mut targets = find_network_targets(&api, &controller, &self.node, &peers).await?;
         let has_ingress = targets.addresses.iter().any(|(target, _)| *target == Target::OwnIngress);
         if has_ingress && let Some(floating) = floating {
             targets.addresses.push((Target::FloatingIngress, SocketAddr::new(floating, HTTP_PORT)));
         }
         if self.reader.role == K3sRole::Server {
             // A "portless" Service is a LoadBalancer Service whose port another pod has taken on the nodes.
-            match api.find_portless_service().await {
+            match find_portless_service(&api).await {
                 Ok(service) => targets.addresses.extend(service),
                 Err(error) => tracing::debug!("the LoadBalancer Services were not checked: {error}"),
             }

@@ -4,8 +4,8 @@
 use muster_core::founding::testing::id;
 use muster_core::identity::removals::{Entry, Removals};
 use muster_core::ledger::Record;
+use muster_daemon::engine::testing::{BINDINGS, POLICIES};
 use muster_kube::protection::policy::{NAME, Stage, build_binding, build_policy};
-use muster_kube::protection::{BINDINGS, POLICIES};
 use muster_policies::removals::RemovedMachines;
 use serde_json::json;
 

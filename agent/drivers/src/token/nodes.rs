@@ -35,7 +35,7 @@ impl NodeSensor {
         if !api.is_policy_installed().await? {
             return Ok(None);
         }
-        let nodes = api.nodes_as_written(/* selector */ "").await?;
+        let nodes = api.watched_nodes_as_written().await?;
         Ok(Some(nodes.iter().filter_map(|node| Some((node.name.clone(), to_agent_node(node)?))).collect()))
     }
 }

@@ -5,7 +5,7 @@ pub mod bolt;
 pub mod bootstrap;
 pub mod learner;
 pub(super) mod parts;
-mod space;
+pub mod space;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

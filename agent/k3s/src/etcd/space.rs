@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use muster_policies::etcd_space::{Alarm, Usage};
 use serde_json::{Value, json};
 
 use super::{EtcdApi, EtcdReader};
@@ -11,13 +10,17 @@ use super::{EtcdApi, EtcdReader};
 /// A compaction or defragmentation of 8 GiB takes minutes on a slow disk.
 const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(900);
 
+#[derive(Debug, PartialEq)]
 pub struct SpaceStatus {
-    pub usage: Usage,
+    pub file_bytes: u64,
+    /// The size without free pages.
+    pub in_use_bytes: u64,
+    pub revision: u64,
     /// The ids of the members that have raised the `NOSPACE` alarm.
     pub full_members: Vec<u64>,
 }
 
-fn parse_status(status: &Value, quota: u64) -> Option<SpaceStatus> {
+fn parse_status(status: &Value) -> Option<SpaceStatus> {
     let number = |value: &Value| value.as_str()?.parse::<u64>().ok();
     // An alarm reads `memberID:10501334649042878790 alarm:NOSPACE `.
     let full_member = |error: &Value| {
@@ -25,33 +28,20 @@ fn parse_status(status: &Value, quota: u64) -> Option<SpaceStatus> {
         member.trim().strip_prefix("memberID:")?.parse::<u64>().ok()
     };
 
-    let usage = Usage {
-        file: number(&status["dbSize"])?,
-        in_use: number(&status["dbSizeInUse"])?,
-        revision: number(&status["header"]["revision"])?,
-        quota,
-    };
     let errors = status["errors"].as_array().into_iter().flatten();
-    Some(SpaceStatus { usage, full_members: errors.filter_map(full_member).collect() })
+    Some(SpaceStatus {
+        file_bytes: number(&status["dbSize"])?,
+        in_use_bytes: number(&status["dbSizeInUse"])?,
+        revision: number(&status["header"]["revision"])?,
+        full_members: errors.filter_map(full_member).collect(),
+    })
 }
 
 impl EtcdReader<'_> {
-    /// Reads the database's size and alarms. The caller supplies `quota`, because before 3.6 only etcd's metrics
-    /// have it.
-    pub async fn read_space(&self, quota: u64) -> anyhow::Result<SpaceStatus> {
+    /// Reads the database's size and alarms.
+    pub async fn read_space(&self) -> anyhow::Result<SpaceStatus> {
         let status = self.post("maintenance/status", &json!({})).await?;
-        parse_status(&status, quota).context("etcd does not report its size")
-    }
-
-    /// Adds the Node name to each member id in `full_members`.
-    pub async fn list_alarms_with_nodes(&self, full_members: &[u64]) -> anyhow::Result<Vec<Alarm>> {
-        if full_members.is_empty() {
-            return Ok(Vec::new());
-        }
-
-        let members = self.members().await?;
-        let name = |id: u64| Some(members.iter().find(|member| member.id == id)?.node_name().to_owned());
-        Ok(full_members.iter().map(|&member| Alarm { member, node: name(member) }).collect())
+        parse_status(&status).context("etcd does not report its size")
     }
 }
 
@@ -87,9 +77,8 @@ mod tests {
         let status =
             json!({"header": {"revision": "7"}, "dbSize": "90", "dbSizeInUse": "40", "errors": errors});
 
-        let read = parse_status(&status, 100).unwrap();
-        assert_eq!(read.full_members, [17]);
-        assert_eq!(read.usage, Usage { file: 90, in_use: 40, quota: 100, revision: 7 });
-        assert!(parse_status(&json!({}), 100).is_none());
+        let expected = SpaceStatus { file_bytes: 90, in_use_bytes: 40, revision: 7, full_members: vec![17] };
+        assert_eq!(parse_status(&status), Some(expected));
+        assert!(parse_status(&json!({})).is_none());
     }
 }

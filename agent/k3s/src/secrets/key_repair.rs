@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use muster_core::types::Known;
-use muster_kube::leftovers::REPAIR_SECRET_PREFIX;
-use muster_kube::{KubeApi, refused};
-use muster_sys::edge::http::WriteMode;
+use muster_kube::secrets::{REPAIR_SECRET_PREFIX, system_secrets};
+use muster_kube::{DeleteIf, KubeApi, KubeError};
 use muster_sys::edge::{clock, fs};
 use serde_json::json;
 
@@ -27,8 +26,6 @@ const RELOAD_POLL: Duration = Duration::from_secs(2);
 /// Where etcd has the Secrets, and the first key after them.
 const SECRETS_PREFIX: &str = "/registry/secrets/";
 const SECRETS_END: &str = "/registry/secrets0";
-/// A Secret holds up to 1 MiB, and JSON makes it longer.
-const MAX_BYTES: usize = 4 << 20;
 
 pub enum Repaired {
     /// These Secrets, as `namespace/name`, are still encrypted. This server keeps its key.
@@ -96,24 +93,18 @@ impl KeyRepair<'_> {
     /// unencrypted.
     async fn await_reload(&self) -> anyhow::Result<()> {
         let name = format!("{REPAIR_SECRET_PREFIX}{}", self.node);
-        let collection = "/api/v1/namespaces/kube-system/secrets";
         let etcd_key = format!("{SECRETS_PREFIX}kube-system/{name}");
-        let secret =
-            json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": name } }).to_string();
         let deadline = clock::now() + RELOAD_TIMEOUT;
         loop {
-            let answer =
-                self.api.write(WriteMode::Create, collection, secret.clone().into_bytes(), MAX_BYTES).await?;
-            // 409: an interrupted repair left the Secret behind. It says nothing about how Secrets are written now.
-            ensure!(matches!(answer.status, 201 | 409), refused("a test Secret", &answer));
-            let was_just_written = answer.status == 201;
+            // One that an interrupted repair has left behind says nothing about how Secrets are written now.
+            let was_just_written = self.api.create_empty_secret(&name).await?;
 
             // Look for a plain value, and not for the lack of an encrypted one, because Muster's cleanup may have
             // deleted the Secret. The range from `etcd_key` to `range_end` has only that one key.
             let range_end = format!("{etcd_key}\0");
             let plain_entries =
                 self.etcd.keys_where(&etcd_key, &range_end, |value| !value.starts_with(ENCRYPTED)).await?;
-            self.api.send_delete(&format!("{collection}/{name}"), &json!({}), MAX_BYTES).await?;
+            unless_refused(self.api.delete(&system_secrets(), &name, DeleteIf::Exists).await.map(drop))?;
             if was_just_written && !plain_entries.is_empty() {
                 return Ok(());
             }
@@ -133,11 +124,14 @@ impl KeyRepair<'_> {
     /// finds it.
     async fn rewrite(&self, secret: &str) -> anyhow::Result<()> {
         let (namespace, name) = secret.split_once('/').context("a Secret has no namespace")?;
-        let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}");
-        let answer = self.api.get(&path, MAX_BYTES).await?;
-        if answer.status == 200 {
-            self.api.write(WriteMode::Replace, &path, answer.body, MAX_BYTES).await?;
-        }
-        Ok(())
+        Ok(unless_refused(self.api.rewrite_secret(namespace, name).await)?)
+    }
+}
+
+/// The API refuses every request for a Secret that it cannot decrypt.
+fn unless_refused(result: Result<(), KubeError>) -> Result<(), KubeError> {
+    match result {
+        Err(KubeError::Status { .. }) => Ok(()),
+        result => result,
     }
 }

@@ -8,12 +8,11 @@
 use std::collections::BTreeSet;
 
 use muster_core::types::{brief, chain};
-use serde::Deserialize;
 
-use super::{DrainedNode, EvictionMode, MAX_LIST_BYTES, Pod};
-use crate::objects::{List, Namespaced};
-use crate::{KubeError, KubeReader};
+use super::{DrainedNode, EvictionMode, Pod};
+use crate::prelude::*;
 
+const LONGHORN_API: &str = "longhorn.io/v1beta2";
 /// The values of Longhorn's `node-drain-policy` under which a last replica does not block a drain.
 const LENIENT_DRAIN_POLICIES: [&str; 2] = ["always-allow", "allow-if-replica-is-stopped"];
 
@@ -26,13 +25,13 @@ pub(super) enum Operated {
 }
 
 impl Operated {
-    pub(super) fn recognize(pod: &Namespaced) -> Option<Self> {
+    pub(super) fn recognize(pod: &ObjectMeta) -> Option<Self> {
         if pod.label("longhorn.io/component") == Some("instance-manager") {
             return Some(Self::LonghornInstanceManager);
         }
         let database = pod.label("cnpg.io/cluster")?;
         let is_instance = pod.label("cnpg.io/podRole") == Some("instance");
-        is_instance.then(|| Self::PostgresInstance(format!("{}/{database}", pod.namespace)))
+        is_instance.then(|| Self::PostgresInstance(format!("{}/{database}", pod.namespace())))
     }
 }
 
@@ -71,25 +70,16 @@ pub(super) async fn predict_longhorn_refusal(node: &impl DrainedNode, manager: &
     }
 }
 
-#[derive(Deserialize)]
-struct Setting {
-    value: String,
-}
-
-#[derive(Deserialize)]
-struct Replica {
-    spec: ReplicaSpec,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct ReplicaSpec {
-    volume_name: String,
-    #[serde(rename = "nodeID")]
+struct HealthyReplica {
+    volume: String,
     node: String,
-    /// Empty until it has been built.
-    healthy_at: String,
-    failed_at: String,
+}
+
+fn to_healthy_replica(replica: DynamicObject) -> Option<HealthyReplica> {
+    let field = |name: &str| replica.data["spec"][name].as_str().unwrap_or_default().to_owned();
+    // `healthyAt` is empty until the replica has been built.
+    let is_healthy = !field("healthyAt").is_empty() && field("failedAt").is_empty();
+    is_healthy.then(|| HealthyReplica { volume: field("volumeName"), node: field("nodeID") })
 }
 
 impl KubeReader<'_> {
@@ -98,23 +88,21 @@ impl KubeReader<'_> {
         namespace: &str,
         node: &str,
     ) -> Result<Option<String>, KubeError> {
-        let base = format!("/apis/longhorn.io/v1beta2/namespaces/{namespace}");
-        let policy: Setting = self.read_object(&format!("{base}/settings/node-drain-policy")).await?;
-        if LENIENT_DRAIN_POLICIES.contains(&policy.value.as_str()) {
+        let settings = Collection::custom(LONGHORN_API, "Setting", Some(namespace));
+        let policy = self.get(&settings, "node-drain-policy").await?;
+        if policy.data["value"].as_str().is_none_or(|value| LENIENT_DRAIN_POLICIES.contains(&value)) {
             return Ok(None);
         }
-        let replicas: List<Replica> =
-            self.read(&format!("{base}/replicas"), MAX_LIST_BYTES, "the list of Longhorn's replicas").await?;
-        Ok(find_volume_only_on(node, &replicas.items).map(str::to_owned))
+        let replicas = Collection::custom(LONGHORN_API, "Replica", Some(namespace));
+        let healthy = self.list_reduced(&replicas, &ListParams::default(), to_healthy_replica).await?;
+        Ok(find_volume_only_on(node, &healthy).map(str::to_owned))
     }
 }
 
 /// A volume whose healthy replicas are all on this Node.
-fn find_volume_only_on<'a>(node: &str, replicas: &'a [Replica]) -> Option<&'a str> {
-    let specs = replicas.iter().map(|replica| &replica.spec);
-    let healthy = specs.filter(|spec| !spec.healthy_at.is_empty() && spec.failed_at.is_empty());
-    let (here, elsewhere): (Vec<_>, Vec<_>) = healthy.partition(|spec| spec.node == node);
+fn find_volume_only_on<'a>(node: &str, healthy: &'a [HealthyReplica]) -> Option<&'a str> {
+    let (here, elsewhere): (Vec<_>, Vec<_>) = healthy.iter().partition(|replica| replica.node == node);
 
-    let safe_volumes = BTreeSet::from_iter(elsewhere.iter().map(|spec| spec.volume_name.as_str()));
-    here.into_iter().map(|spec| spec.volume_name.as_str()).find(|volume| !safe_volumes.contains(volume))
+    let safe_volumes = BTreeSet::from_iter(elsewhere.iter().map(|replica| replica.volume.as_str()));
+    here.into_iter().map(|replica| replica.volume.as_str()).find(|volume| !safe_volumes.contains(volume))
 }

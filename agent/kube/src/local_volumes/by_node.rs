@@ -2,12 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use muster_core::types::Known;
-
-use super::{LIST_BYTES, VOLUMES, full_claim_name, list_pins};
-use crate::objects::List;
+use super::{full_claim_name, list_pins};
 use crate::objects::volume::Volume;
-use crate::{KubeReader, NodeInfo};
+use crate::{KubeError, KubeReader, NodeInfo};
 
 #[derive(Default)]
 pub(crate) struct VolumesByNode {
@@ -17,9 +14,8 @@ pub(crate) struct VolumesByNode {
 }
 
 impl KubeReader<'_> {
-    pub(crate) async fn read_volumes_by_node(&self) -> Known<VolumesByNode> {
-        let list = self.find(VOLUMES, LIST_BYTES, "the volumes".to_owned()).await;
-        list.map(|list: List<Volume>| VolumesByNode::new(list.items))
+    pub(crate) async fn read_volumes_by_node(&self) -> Result<VolumesByNode, KubeError> {
+        self.list_pinned_volumes().await.map(VolumesByNode::new)
     }
 }
 

@@ -1,120 +1,105 @@
-//! The fields of a Pod that Muster reads.
+//! What Muster reads of a pod.
 
-use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
+pub use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{
+    ContainerStateWaiting, ContainerStatus, PodCondition, PodSpec, PodStatus, Volume,
+};
+use kube::api::{ListParams, ObjectMeta};
 use muster_core::types::labels::POD_TEST;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 
+use super::MetaExt as _;
 use super::scheduling::Scheduling;
-use super::{Conditions, Namespaced, Object};
 
-pub type Pod = Object<PodSpec, PodStatus, Namespaced>;
+/// Selects the pods of a Node. The empty name selects those that are not scheduled.
+pub fn on_node(node: &str) -> ListParams {
+    ListParams::default().fields(&format!("spec.nodeName={node}"))
+}
 
-impl Pod {
-    pub fn has_ended(&self) -> bool {
-        matches!(self.status.phase.as_deref(), Some("Succeeded" | "Failed"))
+pub trait PodExt {
+    fn metadata(&self) -> &ObjectMeta;
+    fn spec(&self) -> &PodSpec;
+    fn status(&self) -> &PodStatus;
+
+    fn node_name(&self) -> Option<&str> {
+        self.spec().node_name.as_deref()
+    }
+
+    fn service_account(&self) -> &str {
+        self.spec().service_account_name.as_deref().unwrap_or_default()
+    }
+
+    fn uses_host_network(&self) -> bool {
+        self.spec().host_network == Some(true)
+    }
+
+    fn scheduling(&self) -> Scheduling {
+        Scheduling::of(self.spec())
+    }
+
+    fn has_ended(&self) -> bool {
+        matches!(self.status().phase.as_deref(), Some("Succeeded" | "Failed"))
+    }
+
+    fn find_condition(&self, kind: &str) -> Option<&PodCondition> {
+        self.status().conditions.iter().flatten().find(|condition| condition.type_ == kind)
+    }
+
+    fn is_ready(&self) -> bool {
+        self.find_condition("Ready").is_some_and(|condition| condition.status == "True")
     }
 
     /// Whether it exists only for its Node: a pod of a DaemonSet, a static pod, or Muster's test pod.
-    pub fn belongs_to_node(&self) -> bool {
-        self.metadata.find_owner("DaemonSet").is_some()
-            || self.metadata.annotations.contains_key("kubernetes.io/config.mirror")
-            || self.metadata.labels.contains_key(POD_TEST)
+    fn belongs_to_node(&self) -> bool {
+        let metadata = self.metadata();
+        metadata.find_owner("DaemonSet").is_some()
+            || metadata.annotation("kubernetes.io/config.mirror").is_some()
+            || metadata.label(POD_TEST).is_some()
+    }
+
+    fn list_volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.spec().volumes.iter().flatten()
     }
 
     /// The names of its PersistentVolumeClaims, without the namespace.
-    pub fn list_claims(&self) -> impl Iterator<Item = &str> {
-        let claims = self.spec.volumes.iter().filter_map(|volume| volume.persistent_volume_claim.as_ref());
+    fn list_claims(&self) -> impl Iterator<Item = &str> {
+        let claims = self.list_volumes().filter_map(|volume| volume.persistent_volume_claim.as_ref());
         claims.map(|claim| claim.claim_name.as_str())
     }
 
-    /// What its containers wait for.
-    pub fn list_waits(&self) -> impl Iterator<Item = &Waiting> {
-        self.status.container_statuses.iter().filter_map(|container| container.state.waiting.as_ref())
+    fn list_container_statuses(&self) -> impl Iterator<Item = &ContainerStatus> {
+        self.status().container_statuses.iter().flatten()
     }
 
-    pub fn list_wait_reasons(&self) -> impl Iterator<Item = &str> {
+    fn has_running_container(&self) -> bool {
+        self.list_container_statuses()
+            .filter_map(|container| container.state.as_ref())
+            .any(|state| state.running.is_some())
+    }
+
+    /// What its containers wait for.
+    fn list_waits(&self) -> impl Iterator<Item = &ContainerStateWaiting> {
+        self.list_container_statuses().filter_map(|container| container.state.as_ref()?.waiting.as_ref())
+    }
+
+    fn list_wait_reasons(&self) -> impl Iterator<Item = &str> {
         self.list_waits().filter_map(|waiting| waiting.reason.as_deref())
     }
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct PodSpec {
-    pub node_name: Option<String>,
-    pub service_account_name: Option<String>,
-    pub containers: Vec<PodContainer>,
-    pub host_network: bool,
-    pub restart_policy: Option<String>,
-    pub priority_class_name: Option<String>,
-    pub termination_grace_period_seconds: Option<i64>,
-    pub volumes: Vec<PodVolume>,
-    #[serde(flatten)]
-    pub scheduling: Scheduling,
-}
+impl PodExt for Pod {
+    fn metadata(&self) -> &ObjectMeta {
+        &self.metadata
+    }
 
-#[derive(Deserialize)]
-pub struct PodContainer {
-    #[serde(default)]
-    pub ports: Vec<ContainerPort>,
-}
+    fn spec(&self) -> &PodSpec {
+        static EMPTY: LazyLock<PodSpec> = LazyLock::new(PodSpec::default);
+        self.spec.as_ref().unwrap_or(&EMPTY)
+    }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ContainerPort {
-    pub host_port: Option<u16>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct PodVolume {
-    pub persistent_volume_claim: Option<ClaimSource>,
-    /// For any other volume, one of these keys is its kind, such as `emptyDir`.
-    #[serde(flatten)]
-    pub other_fields: BTreeMap<String, IgnoredAny>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ClaimSource {
-    pub claim_name: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct PodStatus {
-    pub phase: Option<String>,
-    pub reason: Option<String>,
-    pub message: Option<String>,
-    #[serde(rename = "podIP")]
-    pub address: Option<String>,
-    #[serde(rename = "hostIP")]
-    pub node_address: Option<String>,
-    /// When the kubelet accepted the pod, by its own clock.
-    pub start_time: Option<String>,
-    pub conditions: Conditions,
-    pub container_statuses: Vec<ContainerStatus>,
-}
-
-#[derive(Deserialize)]
-pub struct ContainerStatus {
-    #[serde(default)]
-    pub name: String,
-    #[serde(default, rename = "restartCount")]
-    pub restarts: u32,
-    #[serde(default)]
-    pub state: ContainerState,
-}
-
-#[derive(Default, Deserialize)]
-pub struct ContainerState {
-    pub running: Option<IgnoredAny>,
-    pub waiting: Option<Waiting>,
-}
-
-#[derive(Deserialize)]
-pub struct Waiting {
-    pub reason: Option<String>,
-    pub message: Option<String>,
+    fn status(&self) -> &PodStatus {
+        static EMPTY: LazyLock<PodStatus> = LazyLock::new(PodStatus::default);
+        self.status.as_ref().unwrap_or(&EMPTY)
+    }
 }

@@ -1,70 +1,66 @@
 //! The fields of a pod's spec that restrict it to some Nodes.
 
+use k8s_openapi::api::core::v1::{
+    NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PodSpec, Toleration,
+};
 use muster_core::types::labels::is_reserved;
-use serde::Deserialize;
 
 use super::Labels;
-use super::node::{Node, Taint};
-use super::selector::has_labels;
-use super::volume::NodeTerm;
+use super::taint::{PREFER_NO_SCHEDULE, Taint};
+use crate::NodeInfo;
 
-pub const PREFER_NO_SCHEDULE: &str = "PreferNoSchedule";
-
-#[derive(Clone, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
+#[derive(Clone, Default, PartialEq)]
 pub struct Scheduling {
     node_selector: Labels,
-    affinity: Affinity,
+    /// Its required node affinity.
+    required: Option<NodeSelector>,
     tolerations: Vec<Toleration>,
 }
 
-#[derive(Clone, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Affinity {
-    node_affinity: NodeAffinity,
+fn matches(toleration: &Toleration, taint: &Taint) -> bool {
+    toleration.key.as_ref().is_none_or(|key| *key == taint.key)
+        && toleration.effect.as_ref().is_none_or(|effect| *effect == taint.effect)
+        && (toleration.operator.as_deref() == Some("Exists") || toleration.value == taint.value)
 }
 
-#[derive(Clone, Default, Deserialize)]
-struct NodeAffinity {
-    #[serde(rename = "requiredDuringSchedulingIgnoredDuringExecution")]
-    required: Option<NodeSelector>,
-}
-
-#[derive(Clone, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct NodeSelector {
-    node_selector_terms: Vec<NodeTerm>,
-}
-
-#[derive(Clone, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Toleration {
-    key: Option<String>,
-    operator: Option<String>,
-    value: Option<String>,
-    effect: Option<String>,
-    toleration_seconds: Option<i64>,
-}
-
-impl Toleration {
-    fn matches(&self, taint: &Taint) -> bool {
-        self.key.as_ref().is_none_or(|key| *key == taint.key)
-            && self.effect.as_ref().is_none_or(|effect| *effect == taint.effect)
-            && (self.operator.as_deref() == Some("Exists") || self.value == taint.value)
+/// The operators `Gt` and `Lt` are not supported, and never match.
+pub(super) fn is_met_by(requirement: &NodeSelectorRequirement, labels: &Labels) -> bool {
+    let label = labels.get(&requirement.key);
+    let is_listed = requirement.values.iter().flatten().any(|value| Some(value) == label);
+    match requirement.operator.as_str() {
+        "In" => is_listed,
+        "NotIn" => !is_listed,
+        "Exists" => label.is_some(),
+        "DoesNotExist" => label.is_none(),
+        _ => false,
     }
 }
 
+fn list_requirements(term: &NodeSelectorTerm) -> impl Iterator<Item = &NodeSelectorRequirement> {
+    term.match_expressions.iter().flatten()
+}
+
 impl Scheduling {
+    pub fn of(spec: &PodSpec) -> Self {
+        let affinity = spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref());
+        Self {
+            node_selector: spec.node_selector.clone().unwrap_or_default(),
+            required: affinity
+                .and_then(|affinity| affinity.required_during_scheduling_ignored_during_execution.clone()),
+            tolerations: spec.tolerations.clone().unwrap_or_default(),
+        }
+    }
+
     /// Whether the pod may stay on a Node with this taint. A time-limited toleration only delays the eviction.
     pub fn tolerates(&self, taint: &Taint) -> bool {
         let is_permanent_match =
-            |toleration: &Toleration| toleration.matches(taint) && toleration.toleration_seconds.is_none();
+            |toleration: &Toleration| matches(toleration, taint) && toleration.toleration_seconds.is_none();
         taint.effect == PREFER_NO_SCHEDULE || self.tolerations.iter().any(is_permanent_match)
     }
 
     /// Whether the scheduler may use this Node. Resources and the affinity to other pods are not checked.
-    pub fn allows(&self, node: &Node) -> bool {
-        node.is_available() && self.fits(&node.metadata.labels, &node.spec.taints)
+    pub fn allows(&self, node: &NodeInfo) -> bool {
+        node.is_available() && self.fits(&node.labels, &node.taints)
     }
 
     /// Whether it selects a Node with these labels, and tolerates these taints.
@@ -75,46 +71,38 @@ impl Scheduling {
     /// Whether its selector and affinity match the labels of a Node.
     fn selects(&self, labels: &Labels) -> bool {
         // A term with `matchFields` pins the pod to one Node by name, and counts as not met.
-        let is_met = |term: &NodeTerm| {
-            term.match_fields.is_empty()
-                && term.match_expressions.iter().all(|requirement| requirement.is_met_by(labels))
+        let is_met = |term: &NodeSelectorTerm| {
+            term.match_fields.as_ref().is_none_or(Vec::is_empty)
+                && list_requirements(term).all(|requirement| is_met_by(requirement, labels))
         };
-        let required = self.affinity.node_affinity.required.as_ref();
 
-        has_labels(labels, &self.node_selector)
-            && required.is_none_or(|selector| selector.node_selector_terms.iter().any(is_met))
+        self.node_selector.iter().all(|(key, value)| labels.get(key) == Some(value))
+            && self.required.as_ref().is_none_or(|selector| selector.node_selector_terms.iter().any(is_met))
     }
 
     /// As `selects`, if the Node's kubelet gave it whichever labels it may set itself.
-    pub fn could_select(&self, node: &Node) -> bool {
-        let labels = &node.metadata.labels;
+    pub fn could_select(&self, node: &NodeInfo) -> bool {
+        let labels = &node.labels;
         let is_kubelets = |key: &str| !is_reserved(key) && !key.starts_with("muster.internal/");
-        let could_meet = |term: &NodeTerm| {
-            term.match_expressions.iter().all(|rule| is_kubelets(&rule.key) || rule.is_met_by(labels))
+        let could_meet = |term: &NodeSelectorTerm| {
+            list_requirements(term).all(|rule| is_kubelets(&rule.key) || is_met_by(rule, labels))
         };
-        let required = self.affinity.node_affinity.required.as_ref();
 
         self.node_selector.iter().all(|(key, value)| is_kubelets(key) || labels.get(key) == Some(value))
-            && required.is_none_or(|selector| selector.node_selector_terms.iter().any(could_meet))
+            && self
+                .required
+                .as_ref()
+                .is_none_or(|selector| selector.node_selector_terms.iter().any(could_meet))
     }
 
     /// Whether it requires more of a Node than its operating system.
     pub fn chooses_nodes(&self) -> bool {
-        self.affinity.node_affinity.required.is_some()
-            || self.node_selector.keys().any(|key| key != "kubernetes.io/os")
+        self.required.is_some() || self.node_selector.keys().any(|key| key != "kubernetes.io/os")
     }
 
     /// Whether a term of its required node affinity refers to this label.
     pub fn requires_label(&self, key: &str) -> bool {
-        let terms =
-            self.affinity.node_affinity.required.iter().flat_map(|selector| &selector.node_selector_terms);
-        terms.flat_map(|term| &term.match_expressions).any(|requirement| requirement.key == key)
-    }
-}
-
-impl Node {
-    /// Whether it is Ready, and not cordoned.
-    pub fn is_available(&self) -> bool {
-        self.status.conditions.is_ready() && !self.spec.unschedulable
+        let terms = self.required.iter().flat_map(|selector| &selector.node_selector_terms);
+        terms.flat_map(list_requirements).any(|requirement| requirement.key == key)
     }
 }

@@ -52,7 +52,7 @@ fn with_local_volume() -> Tenants {
 }
 
 fn list_taints(node: &NodeInfo) -> Vec<String> {
-    node.taints.iter().map(Taint::to_string).collect()
+    node.taints.iter().map(Taint::text).collect()
 }
 
 #[test]

@@ -5,38 +5,46 @@
 //! The API server evaluates the CEL for new pods. The function next to each expression answers the same question for
 //! a stored pod.
 
+use k8s_openapi::api::admissionregistration::v1::{MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding};
 use muster_core::types::labels::CLUSTER_TOKEN;
 use serde_json::{Value, json};
 
-use crate::CONTROL_PLANE;
-use crate::objects::node::{Node, Taint};
 use crate::objects::pod::Pod;
+use crate::objects::taint::Taint;
+use crate::prelude::*;
+use crate::{CONTROL_PLANE, NodeInfo};
 
 pub const NAME: &str = "muster-add-on-placement";
-pub const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/mutatingadmissionpolicies";
-pub const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/mutatingadmissionpolicybindings";
 /// The label with which k3s names the `HelmChart` of a job's pod.
-pub(super) const CHART_LABEL: &str = "helmcharts.helm.cattle.io/chart";
-pub(super) const LOCAL_PATH_ACCOUNT: &str = "local-path-provisioner-service-account";
-pub(super) const TRAEFIK_ACCOUNT: &str = "traefik";
+pub const CHART_LABEL: &str = "helmcharts.helm.cattle.io/chart";
+pub const LOCAL_PATH_ACCOUNT: &str = "local-path-provisioner-service-account";
+pub const TRAEFIK_ACCOUNT: &str = "traefik";
 /// A kubelet can set neither of these labels, and `muster-node-protection` keeps an agent's other credentials from it.
 const TRUSTED_LABELS: [&str; 2] = [CONTROL_PLANE, CLUSTER_TOKEN];
 
+pub fn policies() -> Collection<Value> {
+    Collection::<MutatingAdmissionPolicy>::all().read_as()
+}
+
+pub fn bindings() -> Collection<Value> {
+    Collection::<MutatingAdmissionPolicyBinding>::all().read_as()
+}
+
 /// Whether the Node's machine has the cluster token.
-pub(crate) fn is_trusted(node: &Node) -> bool {
-    TRUSTED_LABELS.iter().any(|key| node.metadata.labels.contains_key(*key))
+pub(super) fn is_trusted(node: &NodeInfo) -> bool {
+    TRUSTED_LABELS.iter().any(|key| node.labels.contains_key(*key))
 }
 
 /// Whether the policy has given this pod its node affinity.
-pub(crate) fn is_confined(pod: &Pod) -> bool {
-    pod.spec.scheduling.requires_label(CLUSTER_TOKEN)
+pub fn is_confined(pod: &Pod) -> bool {
+    pod.scheduling().requires_label(CLUSTER_TOKEN)
 }
 
 /// The pods that the policy is about.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subjects {
     /// Their service accounts in `kube-system`. Helm jobs count in addition, in every namespace.
-    pub(super) accounts: Vec<&'static str>,
+    pub accounts: Vec<&'static str>,
 }
 
 impl Subjects {
@@ -56,10 +64,10 @@ impl Subjects {
         )
     }
 
-    pub(crate) fn include(&self, pod: &Pod) -> bool {
-        let account = pod.spec.service_account_name.as_deref().unwrap_or_default();
-        (pod.metadata.namespace == "kube-system" && self.accounts.contains(&account))
-            || (account.starts_with("helm-") && pod.metadata.labels.contains_key(CHART_LABEL))
+    pub fn include(&self, pod: &Pod) -> bool {
+        let account = pod.service_account();
+        (pod.metadata.namespace() == "kube-system" && self.accounts.contains(&account))
+            || (account.starts_with("helm-") && pod.metadata.label(CHART_LABEL).is_some())
     }
 }
 
@@ -77,17 +85,17 @@ const IS_TIED: &str = "object.spec.?hostNetwork.orValue(false)
 
 /// Whether a user's choice keeps the policy from confining this pod, as `IS_PLACED` and `IS_TIED` say. A stored pod
 /// does not show who has set its `nodeName`.
-pub(crate) fn is_exempt(pod: &Pod) -> bool {
-    let spec = &pod.spec;
-    let is_tied = spec.host_network
+pub fn is_exempt(pod: &Pod) -> bool {
+    let mut ports = pod.spec().containers.iter().flat_map(|container| container.ports.iter().flatten());
+    let is_tied = pod.uses_host_network()
         || pod.list_claims().next().is_some()
-        || spec.volumes.iter().any(|volume| volume.other_fields.contains_key("hostPath"))
-        || spec.containers.iter().flat_map(|container| &container.ports).any(|port| port.host_port.is_some());
-    !is_confined(pod) && (is_tied || spec.scheduling.chooses_nodes())
+        || pod.list_volumes().any(|volume| volume.host_path.is_some())
+        || ports.any(|port| port.host_port.is_some());
+    !is_confined(pod) && (is_tied || pod.scheduling().chooses_nodes())
 }
 
 /// A toleration for every effect of a taint, because Muster may strengthen the effect later.
-pub(super) fn build_toleration(taint: &Taint) -> Value {
+pub fn build_toleration(taint: &Taint) -> Value {
     match &taint.value {
         Some(value) => json!({ "key": taint.key, "operator": "Equal", "value": value }),
         None => json!({ "key": taint.key, "operator": "Exists" }),

@@ -11,21 +11,29 @@
 use std::time::Duration;
 
 use anyhow::bail;
+use k8s_openapi::api::admissionregistration::v1::{
+    ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding,
+};
 use muster_core::types::labels::CLUSTER_TOKEN;
-use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
 
 use super::policy::{NAME, Stage, build_binding, build_policy, contains};
 use super::{Orders, POLL_INTERVAL};
+use crate::prelude::*;
 use crate::removals::ListedRemovals;
-use crate::{ETCD_NAME, ETCD_REMOVAL, KubeApi, KubeError, KubeReader, NodeInfo};
+use crate::{ETCD_NAME, ETCD_REMOVAL, NodeInfo};
 
-pub const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
-pub const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings";
 /// An extra wait for the other API servers, each of which loads changed policies once a second.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(2);
 const ENFORCEMENT_ATTEMPTS: usize = 30;
-const ALL_NODES: &str = "";
+
+fn policies() -> Collection<Value> {
+    Collection::<ValidatingAdmissionPolicy>::all().read_as()
+}
+
+fn bindings() -> Collection<Value> {
+    Collection::<ValidatingAdmissionPolicyBinding>::all().read_as()
+}
 
 struct StoredPolicy {
     policy: Option<Value>,
@@ -56,8 +64,8 @@ impl KubeReader<'_> {
     /// Reads the policy before its binding. Another server may write both between the two reads. The policy's
     /// `resourceVersion` is then outdated, so this server cannot overwrite the policy on the basis of a mixed reading.
     async fn read_policy(&self) -> Result<StoredPolicy, KubeError> {
-        let policy = self.find_object(&format!("{POLICIES}/{NAME}")).await?;
-        let binding = self.find_object(&format!("{BINDINGS}/{NAME}")).await?;
+        let policy = self.get_opt(&policies(), NAME).await?;
+        let binding = self.get_opt(&bindings(), NAME).await?;
         Ok(StoredPolicy { policy, binding })
     }
 }
@@ -67,7 +75,7 @@ impl KubeApi<'_> {
     pub async fn protect_nodes(&self, own_node: &str) -> anyhow::Result<()> {
         let stored = self.read_policy().await?;
         if stored.stage().is_none() {
-            match self.store(POLICIES, build_policy(Stage::Pending), stored.policy.as_ref()).await {
+            match self.store(&policies(), build_policy(Stage::Pending), stored.policy.as_ref()).await {
                 Ok(true) => {}
                 // Another server was faster, and continues the installation.
                 Ok(false) => return Ok(()),
@@ -77,7 +85,7 @@ impl KubeApi<'_> {
                 Err(error) => return Err(error.into()),
             }
             if !stored.is_bound() {
-                self.store(BINDINGS, build_binding(), stored.binding.as_ref()).await?;
+                self.store(&bindings(), build_binding(), stored.binding.as_ref()).await?;
             }
             tracing::info!("the admission policy {NAME} was missing or changed, and has been written");
         }
@@ -85,7 +93,7 @@ impl KubeApi<'_> {
 
         // Muster trusts orders only once the policy is in force. So read the policy last: if it is still pending, the
         // orders and the list of removed machines that were read before it are all untrusted, and can be deleted.
-        let nodes = self.nodes_as_written(ALL_NODES).await?;
+        let nodes = self.all_nodes_as_written().await?;
         let removals = self.read_removals().await?;
         let stored = self.read_policy().await?;
         match stored.stage() {
@@ -99,24 +107,23 @@ impl KubeApi<'_> {
             self.remove_unprotected_orders(node).await?;
         }
         self.clear_unprotected_removals(&removals).await?;
-        self.store(POLICIES, build_policy(Stage::InForce), stored.policy.as_ref()).await?;
+        self.store(&policies(), build_policy(Stage::InForce), stored.policy.as_ref()).await?;
         Ok(())
     }
 
     /// Creates an object, or replaces the version that was read. False if another server was faster.
-    pub(crate) async fn store(
+    pub async fn store(
         &self,
-        collection: &str,
+        collection: &Collection<Value>,
         mut object: Value,
         previous: Option<&Value>,
     ) -> Result<bool, KubeError> {
         let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-        let what = format!("the admission policy {name}");
         let written = match previous {
-            None => self.put(WriteMode::Create, collection, &object, &what).await,
+            None => self.create(collection, &object).await,
             Some(stored) => {
                 object["metadata"]["resourceVersion"] = stored["metadata"]["resourceVersion"].clone();
-                self.put(WriteMode::Replace, &format!("{collection}/{name}"), &object, &what).await
+                self.replace(collection, &name, &object).await
             }
         };
         match written {

@@ -5,10 +5,12 @@
 //! not enforced is never mistaken for one in force. The refusal also gives the policy's `Stage`: after it is
 //! installed, it is `Pending` until Muster has removed the orders from the time without it, and then `InForce`.
 
+pub mod confinement;
 mod install;
 pub mod policy;
 mod worker_rights;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -17,11 +19,11 @@ use muster_core::types::labels::{DESTROYED, ORDER};
 use muster_core::types::{Known, chain, try_yes};
 use serde_json::json;
 
-pub use self::install::{BINDINGS, POLICIES};
 use self::policy::{PROBE, Stage};
-use crate::objects::Refusal;
+use crate::error::parse_status;
 use crate::orders::{LEAVE, REBOOT};
-use crate::{KubeError, KubeReader, NodeInfo, refused};
+use crate::prelude::*;
+use crate::{NodeInfo, refused};
 
 const UNPROTECTED: &str = "orders on Nodes are ignored, because the admission policy muster-node-protection is \
      not in force. For the cause, run on a server: muster why";
@@ -83,16 +85,35 @@ impl KubeReader<'_> {
         }
     }
 
-    /// As [`Self::nodes_as_written`], without the orders that an agent could have written.
+    /// As [`Self::all_nodes_as_written`], without the orders that an agent could have written.
+    pub async fn all_nodes(&self) -> Result<Vec<NodeInfo>, KubeError> {
+        self.list_nodes(&ListParams::default()).await
+    }
+
+    /// As [`Self::all_nodes`], for those that match a label selector.
     pub async fn nodes(&self, selector: &str) -> Result<Vec<NodeInfo>, KubeError> {
-        let mut nodes = self.nodes_as_written(selector).await?;
+        self.list_nodes(&ListParams::default().labels(selector)).await
+    }
+
+    /// As [`Self::all_nodes`], from the cache. While a Node has an order, the API is asked instead, because only a
+    /// list that is newer than the check of the policy can be trusted.
+    pub async fn watched_nodes(&self) -> Result<Arc<Vec<NodeInfo>>, KubeError> {
+        let nodes = self.watched_nodes_as_written().await?;
+        if nodes.iter().all(|node| Orders::of(node).is_empty()) {
+            return Ok(nodes);
+        }
+        Ok(Arc::new(self.all_nodes().await?))
+    }
+
+    async fn list_nodes(&self, params: &ListParams) -> Result<Vec<NodeInfo>, KubeError> {
+        let mut nodes = self.list(&NodeInfo::collection(), params).await?;
         let Some(node_with_order) = nodes.iter().find(|node| !Orders::of(node).is_empty()) else {
             return Ok(nodes);
         };
 
         if self.probe_stage(&node_with_order.name).await? == Some(Stage::InForce) {
             // Read again, because the first list may be from the `Pending` stage.
-            return self.nodes_as_written(selector).await;
+            return self.list(&NodeInfo::collection(), params).await;
         }
         nodes.iter_mut().for_each(ignore_orders);
         Ok(nodes)
@@ -125,11 +146,11 @@ impl KubeReader<'_> {
     /// Sends a dry run, and reads the policy's stage from its refusal. `None` if the policy did not refuse it.
     async fn probe_stage(&self, node: &str) -> Result<Option<Stage>, KubeError> {
         let patch = json!({ "metadata": { "annotations": { PROBE: "true" } } });
-        let answer = self.dry_run_patch(&format!("/api/v1/nodes/{node}"), &patch).await?;
+        let answer = self.try_node_patch(node, &patch).await?;
 
         match answer.status {
             403 => {
-                let message = Refusal::parse(&answer.body).message.unwrap_or_default();
+                let message = parse_status(&answer.body).message;
                 Ok(Stage::ALL.into_iter().find(|stage| message.ends_with(stage.message())))
             }
             401 | 409 | 429 | 500.. => Err(refused("the check of the admission policy", &answer)),

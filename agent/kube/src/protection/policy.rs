@@ -168,7 +168,7 @@ fn build_object(kind: &str, spec: Value) -> Value {
 }
 
 /// Whether a stored value has every field of the wanted one. It may have more, because the API adds defaults.
-pub(crate) fn contains(stored: &Value, wanted: &Value) -> bool {
+pub fn contains(stored: &Value, wanted: &Value) -> bool {
     match (stored, wanted) {
         (_, Value::Object(fields)) => fields.iter().all(|(key, field)| contains(&stored[key], field)),
         (Value::Array(stored), Value::Array(wanted)) => {

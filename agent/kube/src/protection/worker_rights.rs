@@ -3,17 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
+use k8s_openapi::api::rbac::v1::{
+    ClusterRole, ClusterRoleBinding, PolicyRule, Role as NamespacedRole, RoleBinding, RoleRef, Subject,
+};
 
-use crate::add_ons::confinement::{self, Subjects};
-use crate::objects::Metadata;
-use crate::objects::node::Node;
+use super::confinement::{self, Subjects};
+use crate::NodeInfo;
 use crate::objects::pod::Pod;
-use crate::{KubeError, KubeReader};
+use crate::prelude::*;
 
-const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
-const SYSTEM_NAMESPACE: &str = "kube-system";
 
 /// A right that leads to an administrator's: what it allows, and its API groups, resources and verbs.
 type Right = (&'static str, &'static [&'static str], &'static [&'static str], &'static [&'static str]);
@@ -50,47 +49,28 @@ const CLUSTER_RIGHTS: [Right; 5] = [
     ("delete Nodes", &[""], &["nodes"], &["delete"]),
 ];
 
-#[derive(Deserialize)]
+/// A Role or a ClusterRole.
 struct Role {
-    metadata: Metadata,
+    metadata: ObjectMeta,
     rules: Option<Vec<PolicyRule>>,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct PolicyRule {
-    api_groups: Vec<String>,
-    resources: Vec<String>,
-    resource_names: Vec<String>,
-    verbs: Vec<String>,
+/// A rule for objects of certain names does not count.
+fn grants(rule: &PolicyRule, (_, groups, resources, verbs): &Right) -> bool {
+    let covers = |granted: &[String], wanted: &[&str]| {
+        granted.iter().any(|word| word == "*" || wanted.contains(&word.as_str()))
+    };
+    rule.resource_names.as_ref().is_none_or(Vec::is_empty)
+        && covers(rule.api_groups.as_deref().unwrap_or_default(), groups)
+        && covers(rule.resources.as_deref().unwrap_or_default(), resources)
+        && covers(&rule.verbs, verbs)
 }
 
-impl PolicyRule {
-    /// A rule for objects of certain names does not count.
-    fn grants(&self, (_, groups, resources, verbs): &Right) -> bool {
-        let covers = |granted: &[String], wanted: &[&str]| {
-            granted.iter().any(|word| word == "*" || wanted.contains(&word.as_str()))
-        };
-        self.resource_names.is_empty()
-            && covers(&self.api_groups, groups)
-            && covers(&self.resources, resources)
-            && covers(&self.verbs, verbs)
-    }
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+/// A RoleBinding or a ClusterRoleBinding.
 struct Binding {
-    metadata: Metadata,
-    role_ref: Reference,
-    subjects: Option<Vec<Reference>>,
-}
-
-#[derive(Deserialize)]
-struct Reference {
-    kind: String,
-    name: String,
-    namespace: Option<String>,
+    metadata: ObjectMeta,
+    role_ref: RoleRef,
+    subjects: Option<Vec<Subject>>,
 }
 
 impl Binding {
@@ -110,7 +90,7 @@ impl Binding {
 
     fn refers_to(&self, role: &Role) -> bool {
         let is_cluster_role = role.metadata.namespace.is_none();
-        role.metadata.name == self.role_ref.name && is_cluster_role == (self.role_ref.kind == "ClusterRole")
+        role.metadata.name() == self.role_ref.name && is_cluster_role == (self.role_ref.kind == "ClusterRole")
     }
 }
 
@@ -133,8 +113,9 @@ impl Permissions {
             );
         }
 
-        let anywhere = |right: &Right| rules.iter().any(|(rule, _)| rule.grants(right));
-        let cluster_wide = |right: &Right| rules.iter().any(|(rule, is_wide)| *is_wide && rule.grants(right));
+        let anywhere = |right: &Right| rules.iter().any(|(rule, _)| grants(rule, right));
+        let cluster_wide =
+            |right: &Right| rules.iter().any(|(rule, is_wide)| *is_wide && grants(rule, right));
         let right =
             NAMESPACED_RIGHTS.into_iter().find(anywhere).or(CLUSTER_RIGHTS.into_iter().find(cluster_wide));
         right.map(|(description, ..)| description)
@@ -143,34 +124,33 @@ impl Permissions {
 
 /// Whether a worker has this pod, or could get its successor. `confined` are the pods whose successors the admission
 /// policy confines.
-fn can_reach_worker(pod: &Pod, workers: &[Node], confined: Option<&Subjects>) -> bool {
-    if workers.iter().any(|worker| pod.spec.node_name.as_ref() == Some(&worker.metadata.name)) {
+fn can_reach_worker(pod: &Pod, workers: &[NodeInfo], confined: Option<&Subjects>) -> bool {
+    if workers.iter().any(|worker| pod.node_name() == Some(worker.name.as_str())) {
         return true;
     }
     let is_confined = confined.is_some_and(|subjects| subjects.include(pod)) && !confinement::is_exempt(pod);
+    let scheduling = pod.scheduling();
     // Taints do not count, because a worker can register a Node without them.
-    !is_confined
-        && !pod.belongs_to_node()
-        && workers.iter().any(|node| pod.spec.scheduling.could_select(node))
+    !is_confined && !pod.belongs_to_node() && workers.iter().any(|node| scheduling.could_select(node))
 }
 
 /// The name of a pod's Deployment, DaemonSet or other owner, with its namespace.
 fn name_workload(pod: &Pod) -> String {
-    let name = match pod.metadata.owner_references.first() {
+    let name = match pod.metadata.owners().first() {
         // A Deployment names a ReplicaSet `NAME-HASH`.
         Some(owner) if owner.kind == "ReplicaSet" => {
             owner.name.rsplit_once('-').map_or(&*owner.name, |(name, _)| name)
         }
         Some(owner) => owner.name.as_str(),
-        None => pod.metadata.name.as_str(),
+        None => pod.metadata.name(),
     };
-    format!("{}/{name}", pod.metadata.namespace)
+    format!("{}/{name}", pod.metadata.namespace())
 }
 
 impl KubeReader<'_> {
     /// The Nodes that are not known to have the cluster token.
-    pub async fn list_workers(&self) -> Result<Vec<Node>, KubeError> {
-        let mut nodes: Vec<Node> = self.read_all("/api/v1/nodes").await?;
+    pub async fn list_workers(&self) -> Result<Vec<NodeInfo>, KubeError> {
+        let mut nodes = self.all_nodes_as_written().await?;
         nodes.retain(|node| !confinement::is_trusted(node));
         Ok(nodes)
     }
@@ -178,33 +158,49 @@ impl KubeReader<'_> {
     /// Each workload that gives one of these workers an administrator's rights, with what its account may do.
     pub async fn find_privileged_workloads(
         &self,
-        workers: &[Node],
+        workers: &[NodeInfo],
         add_ons: &Subjects,
     ) -> Result<BTreeMap<String, &'static str>, KubeError> {
-        let binding: Option<serde::de::IgnoredAny> =
-            self.find_object(&format!("{}/{}", confinement::BINDINGS, confinement::NAME)).await?;
+        let binding = self.get_opt(&confinement::bindings(), confinement::NAME).await?;
         let confined = binding.map(|_| add_ons);
-        let mut pods: Vec<Pod> = self.read_all("/api/v1/pods").await?;
-        pods.retain(|pod| {
-            pod.spec.service_account_name.is_some() && can_reach_worker(pod, workers, confined)
-        });
+        let to_exposed = |pod: Pod| {
+            let account = pod.spec().service_account_name.clone()?;
+            let namespace = pod.metadata.namespace().to_owned();
+            can_reach_worker(&pod, workers, confined).then(|| (name_workload(&pod), namespace, account))
+        };
+        let mut exposed = self.list_reduced(&Collection::all(), &ListParams::default(), to_exposed).await?;
+        exposed.dedup();
 
         let mut found = BTreeMap::new();
-        if pods.is_empty() {
+        if exposed.is_empty() {
             return Ok(found);
         }
-        let mut permissions = Permissions::default();
-        for prefix in [format!("{RBAC}/cluster"), format!("{RBAC}/namespaces/{SYSTEM_NAMESPACE}/")] {
-            permissions.roles.extend(self.read_all::<Role>(&format!("{prefix}roles")).await?);
-            permissions.bindings.extend(self.read_all::<Binding>(&format!("{prefix}rolebindings")).await?);
-        }
-        for pod in &pods {
-            let account = pod.spec.service_account_name.as_deref().unwrap_or_default();
-            if let Some(right) = permissions.find_right(&pod.metadata.namespace, account) {
-                found.insert(name_workload(pod), right);
+        let permissions = self.read_permissions().await?;
+        for (workload, namespace, account) in exposed {
+            if let Some(right) = permissions.find_right(&namespace, &account) {
+                found.insert(workload, right);
             }
         }
         Ok(found)
+    }
+
+    async fn read_permissions(&self) -> Result<Permissions, KubeError> {
+        let all = ListParams::default();
+        let mut permissions = Permissions::default();
+        for ClusterRole { metadata, rules, .. } in self.list(&Collection::all(), &all).await? {
+            permissions.roles.push(Role { metadata, rules });
+        }
+        for NamespacedRole { metadata, rules } in self.list(&Collection::in_system(), &all).await? {
+            permissions.roles.push(Role { metadata, rules });
+        }
+        for ClusterRoleBinding { metadata, role_ref, subjects } in self.list(&Collection::all(), &all).await?
+        {
+            permissions.bindings.push(Binding { metadata, role_ref, subjects });
+        }
+        for RoleBinding { metadata, role_ref, subjects } in self.list(&Collection::in_system(), &all).await? {
+            permissions.bindings.push(Binding { metadata, role_ref, subjects });
+        }
+        Ok(permissions)
     }
 }
 
@@ -218,13 +214,14 @@ mod tests {
 
     /// The right that a ClusterRole with one rule gives, through a binding in `namespace` or in the whole cluster.
     fn find_right(rule: Value, namespace: Option<&str>) -> Option<&'static str> {
-        let mut role: Role = stored(json!({ "rules": [rule] }));
-        role.metadata.namespace = None;
-        let mut binding: Binding = stored(json!({
+        let ClusterRole { metadata, rules, .. } = stored(json!({ "rules": [rule] }));
+        let role = Role { metadata: ObjectMeta { namespace: None, ..metadata }, rules };
+        let RoleBinding { mut metadata, role_ref, subjects } = stored(json!({
             "roleRef": { "kind": "ClusterRole", "name": "test" },
             "subjects": [{ "kind": "ServiceAccount", "namespace": "shop", "name": "app" }],
         }));
-        binding.metadata.namespace = namespace.map(str::to_owned);
+        metadata.namespace = namespace.map(str::to_owned);
+        let binding = Binding { metadata, role_ref, subjects };
 
         let permissions = Permissions { roles: vec![role], bindings: vec![binding] };
         assert_eq!(permissions.find_right("other", "app"), None);

@@ -18,7 +18,7 @@ fn add_taint(pod_spec: Value, local_claims: &[&str]) -> String {
     let mut destinations = Destinations::of(&[stored(worker)]);
     Tenants::of(&NodeInfo::default(), pods, &local_claims, &mut destinations)
         .weaken(&parse(DEDICATED).unwrap())
-        .to_string()
+        .text()
 }
 
 #[test]
@@ -57,10 +57,10 @@ fn a_pod_that_waits_for_a_drained_node_keeps_its_place_there_but_has_none_on_a_n
     ] {
         let spec = json!({ "unschedulable": true, "taints": [{ "key": taint, "effect": "NoSchedule" }] });
         let node: NodeInfo = stored(json!({ "metadata": { "labels": { "pool": "gpu" } }, "spec": spec }));
-        let pod = stored(json!({ "spec": { "nodeSelector": { "pool": pool } } }));
+        let pod: Pod = stored(json!({ "spec": { "nodeSelector": { "pool": pool } } }));
 
         let mut tenants = Tenants::default();
-        tenants.add_waiting(&node, &[pod], &mut Destinations::default());
+        tenants.add_waiting(&node, &[pod.scheduling()], &mut Destinations::default());
 
         assert!(tenants.may_have_absent_pods);
         assert_eq!(tenants.weaken(&parse(DEDICATED).unwrap()).effect, effect, "{pool} {taint}");

@@ -33,7 +33,7 @@ use muster_core::gossip::{Ask, Claim, Departure, Role};
 use muster_core::status::Status;
 use muster_core::types::labels::EXPENDABLE;
 use muster_core::types::{Instance, Known, Phase, Rule, Why};
-pub use step::{REPLACEMENT, VolumeStep};
+pub use step::VolumeStep;
 
 /// After this time, a machine that still waits for the list of its claims needs an operator.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(120);

@@ -8,12 +8,8 @@ use muster_core::feature::{Declaration, Guard, LogEntry, Retry, Step};
 use muster_core::footprint::Field::{Annotation, Label, Spec};
 use muster_core::footprint::Verb::{Create, Delete};
 use muster_core::footprint::{Purpose, Write, patch, whole};
-use muster_core::types::labels::{INSTANCE, LOCAL_CLAIMS};
+use muster_core::types::labels::{INSTANCE, LOCAL_CLAIMS, REPLACEMENT};
 use muster_core::types::{Instance, Rule};
-
-/// Annotation on a volume whose claim is being replaced. It holds the new claim, so that the replacement survives
-/// a crash between the deletion of the old claim and the creation of the new one.
-pub const REPLACEMENT: &str = "muster.internal/replacement";
 
 pub(super) const WRITES: &[Write] = &[VOLUME_MARKS, CLAIM_REPLACEMENT];
 

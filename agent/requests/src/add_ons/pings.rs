@@ -3,19 +3,21 @@
 //!
 //! Helm and k3s merge a container's variables by name, so these two outlast their updates.
 
+use k8s_openapi::api::apps::v1::Deployment;
 use muster_core::types::labels::FAST_FAILOVER;
+use muster_kube::prelude::*;
 use muster_policies::add_ons::Pings;
 use serde_json::{Value, json};
 
-use crate::objects::deployment::Deployment;
+use super::find_first_container;
 
 const VARIABLES: [(&str, &str); 2] =
     [("HTTP2_READ_IDLE_TIMEOUT_SECONDS", "2"), ("HTTP2_PING_TIMEOUT_SECONDS", "3")];
 
 /// Who has set the variables: nobody (`Default`), Muster (`Short`), or possibly the user (`SetByUser`).
 pub(super) fn read(deployment: &Deployment) -> Pings {
-    let Some(container) = deployment.first_container() else { return Pings::SetByUser };
-    let find = |name: &str| container.env.iter().find(|variable| variable.name == name);
+    let Some(container) = find_first_container(deployment) else { return Pings::SetByUser };
+    let find = |name: &str| container.env.iter().flatten().find(|variable| variable.name == name);
 
     let was_set_by_muster = deployment.metadata.annotation(FAST_FAILOVER).is_some();
     if was_set_by_muster {
@@ -24,7 +26,8 @@ pub(super) fn read(deployment: &Deployment) -> Pings {
         return if VARIABLES.into_iter().all(is_unchanged) { Pings::Short } else { Pings::SetByUser };
     }
     // `envFrom` counts as the user's, because Muster's variables would override those from a ConfigMap or Secret.
-    let may_be_set = !container.env_from.is_empty() || VARIABLES.iter().any(|(name, _)| find(name).is_some());
+    let may_be_set = container.env_from.as_ref().is_some_and(|sources| !sources.is_empty())
+        || VARIABLES.iter().any(|(name, _)| find(name).is_some());
     if may_be_set { Pings::SetByUser } else { Pings::Default }
 }
 
@@ -37,11 +40,11 @@ pub(super) fn build_patch(deployment: &Deployment, are_short: bool) -> Value {
             json!({ "name": name, "$patch": "delete" })
         }
     });
-    let container = deployment.first_container().map(|container| &container.name);
+    let container = find_first_container(deployment).map(|container| &container.name);
 
     json!({
         "metadata": {
-            "resourceVersion": deployment.metadata.resource_version,
+            "resourceVersion": deployment.metadata.version(),
             "annotations": { FAST_FAILOVER: are_short.then_some("true") },
         },
         "spec": { "template": { "spec": { "containers": [{ "name": container, "env": variables }] } } },
@@ -51,7 +54,7 @@ pub(super) fn build_patch(deployment: &Deployment, are_short: bool) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::objects::testing::stored;
+    use muster_kube::objects::testing::stored;
 
     #[test]
     fn pings_are_musters_only_with_its_mark_and_its_values() {

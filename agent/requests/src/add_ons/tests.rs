@@ -1,10 +1,9 @@
 use super::*;
-use crate::objects::scheduling::Scheduling;
-use crate::objects::testing::stored;
+use muster_kube::objects::testing::stored;
 
 #[test]
 fn only_a_budget_that_selects_the_pods_counts() {
-    let template = stored(json!({ "metadata": { "labels": { "k8s-app": "kube-dns" } } }));
+    let labels = Labels::from([("k8s-app".to_owned(), "kube-dns".to_owned())]);
     let among = |values: Value| json!({ "matchExpressions": [{ "key": "k8s-app", "operator": "In", "values": values }] });
 
     for (selector, selects) in [
@@ -16,7 +15,7 @@ fn only_a_budget_that_selects_the_pods_counts() {
         (Value::Null, false),
     ] {
         assert_eq!(
-            selects_pods(&stored(json!({ "spec": { "selector": selector } })), &template),
+            selects_pods(&stored(json!({ "spec": { "selector": selector } })), &labels),
             selects,
             "{selector}"
         );
@@ -25,11 +24,11 @@ fn only_a_budget_that_selects_the_pods_counts() {
 
 #[test]
 fn a_machine_counts_only_if_the_scheduler_would_use_it() {
-    let scheduling: Scheduling = serde_json::from_value(json!({
+    let pod: Pod = stored(json!({ "spec": {
         "nodeSelector": { "kubernetes.io/os": "linux" },
         "tolerations": [{ "key": "CriticalAddonsOnly", "operator": "Exists" }],
-    }))
-    .unwrap();
+    } }));
+    let scheduling = pod.scheduling();
     let takes = |os: &str, ready: &str, spec: Value| {
         let node = json!({
             "metadata": { "labels": { "kubernetes.io/os": os } }, "spec": spec,
@@ -52,7 +51,7 @@ fn a_machine_counts_only_if_the_scheduler_would_use_it() {
 fn a_users_own_lifecycle_of_coredns_stays() {
     let patch_for = |container: Value| {
         let deployment = stored(json!({ "spec": { "template": { "spec": { "containers": [container] } } } }));
-        build_coredns_patch(&deployment, /* supports_sleep_hook: */ true)
+        build_coredns_patch(&deployment, Some(build_stop_delay()))
     };
 
     let patch = patch_for(json!({ "name": "coredns" }));

@@ -6,22 +6,17 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use muster_kube::prelude::*;
+use muster_kube::secrets::system_secrets;
 use muster_policies::add_ons::{AddOn, Author};
-use muster_sys::edge::http::WriteMode;
-use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::is_from_k3s;
-use crate::objects::{Managed, Object};
-use crate::{KubeApi, KubeError, KubeReader};
 
-const CHART: &str = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmcharts/traefik";
-const CHART_CONFIGS: &str = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmchartconfigs";
-const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
+const HELM_API: &str = "helm.cattle.io/v1";
+const CHART: &str = "traefik";
 const SECRET: &str = "muster-traefik-values";
 const KEY: &str = "values.yaml";
-const WHAT: &str = "a change of Traefik's values";
 
 /// Muster 0.5.0 wrote a `HelmChartConfig` with this line and [`VALUES`].
 const OLD_HEADING: &str =
@@ -50,36 +45,18 @@ ports:
 
 pub const OLD_TRAEFIK_VALUES: [&str; 2] = [OLD_HEADING, VALUES];
 
-/// A `HelmChart` or a `HelmChartConfig`.
-type HelmObject = Object<HelmSpec, IgnoredAny, Managed>;
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct HelmSpec {
-    values: Option<IgnoredAny>,
-    values_content: Option<String>,
-    values_secrets: Option<Vec<ValuesSecret>>,
+fn charts() -> Collection<DynamicObject> {
+    Collection::custom(HELM_API, "HelmChart", Some(SYSTEM_NAMESPACE))
 }
 
-#[derive(Deserialize, Serialize)]
-struct ValuesSecret {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    name: Option<String>,
-    /// Kept because a patch replaces the whole list, and so must write these fields back.
-    #[serde(flatten)]
-    other_fields: Map<String, Value>,
-}
-
-impl ValuesSecret {
-    fn is_musters(&self) -> bool {
-        self.name.as_deref() == Some(SECRET)
-    }
+fn chart_configs() -> Collection<DynamicObject> {
+    Collection::custom(HELM_API, "HelmChartConfig", Some(SYSTEM_NAMESPACE))
 }
 
 /// The objects that configure Traefik.
 pub(super) struct TraefikValues {
-    chart: HelmObject,
-    config: Option<HelmObject>,
+    chart: DynamicObject,
+    config: Option<DynamicObject>,
     has_secret: bool,
 }
 
@@ -118,38 +95,37 @@ impl TraefikValues {
         }
     }
 
-    fn refers_to_secret(&self) -> bool {
-        self.chart.spec.values_secrets.iter().flatten().any(ValuesSecret::is_musters)
+    fn list_secrets(&self) -> impl Iterator<Item = &Value> {
+        self.chart.data["spec"]["valuesSecrets"].as_array().into_iter().flatten()
     }
 
-    fn list_other_secrets(&self) -> impl Iterator<Item = &ValuesSecret> {
-        self.chart.spec.values_secrets.iter().flatten().filter(|secret| !secret.is_musters())
+    fn refers_to_secret(&self) -> bool {
+        self.list_secrets().any(|secret| secret["name"] == SECRET)
     }
 
     /// The `HelmChartConfig`, if Muster 0.5.0 wrote it and nobody has changed it. A user may have applied the same
     /// text, so every entry of `managedFields` must have the manager `unknown`, under which 0.5.0 wrote.
-    fn find_old_config(&self) -> Option<&HelmObject> {
-        self.config.as_ref().filter(|Object { metadata, spec, .. }| {
-            spec.values_content == Some(OLD_TRAEFIK_VALUES.concat())
-                && spec.values.is_none()
-                && spec.values_secrets.is_none()
-                && metadata.managed_fields.iter().all(|writer| writer.manager.as_deref() == Some("unknown"))
+    fn find_old_config(&self) -> Option<&DynamicObject> {
+        self.config.as_ref().filter(|config| {
+            let spec = &config.data["spec"];
+            let mut writers = config.metadata.managed_fields.iter().flatten();
+            spec["valuesContent"] == OLD_TRAEFIK_VALUES.concat()
+                && spec["values"].is_null()
+                && spec["valuesSecrets"].is_null()
+                && writers.all(|writer| writer.manager.as_deref() == Some("unknown"))
         })
     }
 
-    /// Adds or removes the chart's reference to the Secret. The patch fails if the chart has changed since it was
-    /// read.
-    fn build_patch(&self, refers_to_secret: bool) -> Value {
-        let mut secrets: Vec<Value> = self.list_other_secrets().map(|secret| json!(secret)).collect();
-        if refers_to_secret {
-            // With `ignoreUpdates`, Helm also runs if somebody has deleted the Secret.
-            secrets.insert(0, json!({ "name": SECRET, "keys": [KEY], "ignoreUpdates": true }));
-        }
+    /// Sets the chart's reference to Muster's Secret, or removes it. The patch fails if the chart has changed since it
+    /// was read.
+    fn build_patch(&self, reference: Option<Value>) -> Value {
+        let others = self.list_secrets().filter(|secret| secret["name"] != SECRET).cloned();
+        let secrets = Vec::from_iter(reference.into_iter().chain(others));
         // In a merge patch, `null` removes the field.
         let secrets = if secrets.is_empty() { Value::Null } else { Value::Array(secrets) };
 
         json!({
-            "metadata": { "resourceVersion": self.chart.metadata.resource_version },
+            "metadata": { "resourceVersion": self.chart.metadata.version() },
             "spec": { "valuesSecrets": secrets },
         })
     }
@@ -157,7 +133,7 @@ impl TraefikValues {
     /// The Secret with the values. The chart owns it, so that Kubernetes deletes both together.
     fn build_secret(&self) -> Value {
         let owner = json!({
-            "apiVersion": "helm.cattle.io/v1", "kind": "HelmChart", "name": "traefik", "uid": self.chart.metadata.uid,
+            "apiVersion": "helm.cattle.io/v1", "kind": "HelmChart", "name": "traefik", "uid": self.chart.metadata.uid(),
         });
 
         json!({
@@ -168,58 +144,64 @@ impl TraefikValues {
     }
 }
 
-impl KubeReader<'_> {
-    /// `None` if there is no chart.
-    pub(super) async fn read_traefik_values(&self) -> Result<Option<TraefikValues>, KubeError> {
-        let Some(chart) = self.find_object::<HelmObject>(CHART).await? else { return Ok(None) };
-
-        let config = self.find_object(&format!("{CHART_CONFIGS}/traefik")).await?;
-        let secret: Option<IgnoredAny> = self.find_object(&format!("{SECRETS}/{SECRET}")).await?;
-        Ok(Some(TraefikValues { chart, config, has_secret: secret.is_some() }))
-    }
+/// With `ignoreUpdates`, Helm also runs if somebody has deleted the Secret.
+fn build_reference() -> Value {
+    json!({ "name": SECRET, "keys": [KEY], "ignoreUpdates": true })
 }
 
-impl KubeApi<'_> {
-    /// Creates the Secret and refers to it. Old values are deleted last, so that Helm never runs without any.
-    pub(super) async fn add_traefik_values(&self, found: &TraefikValues) -> Result<(), KubeError> {
-        match self.put(WriteMode::Create, SECRETS, &found.build_secret(), WHAT).await {
-            Ok(()) | Err(KubeError::Status { status: 409, .. }) => {}
-            Err(error) => return Err(error),
-        }
+/// Deletes an object, but fails if it has changed since it was read, so that no user's edit is lost.
+async fn delete_unchanged<K>(
+    api: &KubeApi<'_>,
+    from: &Collection<K>,
+    metadata: &ObjectMeta,
+) -> Result<(), KubeError> {
+    api.delete(from, metadata.name(), DeleteIf::IsUnchanged(metadata)).await.map(drop)
+}
 
-        // Validate strictly, so that a k3s that does not know `valuesSecrets` fails instead of dropping the field.
-        let strict_url = format!("{CHART}?fieldValidation=Strict");
-        let patch = found.build_patch(/* refers_to_secret: */ true);
-        self.put(WriteMode::Merge, &strict_url, &patch, WHAT).await?;
-        self.delete_old_config(found).await
+/// `None` if there is no chart.
+pub(super) async fn read_traefik_values(api: &KubeReader<'_>) -> Result<Option<TraefikValues>, KubeError> {
+    let Some(chart) = api.get_opt(&charts(), CHART).await? else { return Ok(None) };
+
+    let config = api.get_opt(&chart_configs(), CHART).await?;
+    let secret = api.get_opt(&system_secrets(), SECRET).await?;
+    Ok(Some(TraefikValues { chart, config, has_secret: secret.is_some() }))
+}
+
+/// Creates the Secret and refers to it. Old values are deleted last, so that Helm never runs without any.
+pub(super) async fn add_traefik_values(api: &KubeApi<'_>, found: &TraefikValues) -> Result<(), KubeError> {
+    match api.create(&system_secrets(), &found.build_secret()).await {
+        Ok(()) | Err(KubeError::Status { status: 409, .. }) => {}
+        Err(error) => return Err(error),
     }
 
-    /// Removes Muster's values. The chart's reference is removed after the Secret, so that after a crash the
-    /// reference shows that the removal is unfinished.
-    pub(super) async fn remove_traefik_values(&self, found: &TraefikValues) -> Result<(), KubeError> {
-        let secret: Option<Object<IgnoredAny, IgnoredAny, Managed>> =
-            self.find_object(&format!("{SECRETS}/{SECRET}")).await?;
-        if let Some(secret) = secret {
-            self.delete_unchanged(SECRETS, &secret.metadata).await?;
-        }
+    // Validate strictly, so that a k3s that does not know `valuesSecrets` fails instead of dropping the field.
+    api.merge_strictly(&charts(), CHART, &found.build_patch(Some(build_reference()))).await?;
+    delete_old_config(api, found).await
+}
 
-        if found.refers_to_secret() {
-            let patch = found.build_patch(/* refers_to_secret: */ false);
-            self.put(WriteMode::Merge, CHART, &patch, WHAT).await?;
-        }
-        self.delete_old_config(found).await
+/// Removes Muster's values. The chart's reference is removed after the Secret, so that after a crash the
+/// reference shows that the removal is unfinished.
+pub(super) async fn remove_traefik_values(api: &KubeApi<'_>, found: &TraefikValues) -> Result<(), KubeError> {
+    let secret = api.get_opt(&system_secrets(), SECRET).await?;
+    if let Some(secret) = secret {
+        delete_unchanged(api, &system_secrets(), &secret.metadata).await?;
     }
 
-    async fn delete_old_config(&self, found: &TraefikValues) -> Result<(), KubeError> {
-        let Some(config) = found.find_old_config() else { return Ok(()) };
-        self.delete_unchanged(CHART_CONFIGS, &config.metadata).await
+    if found.refers_to_secret() {
+        api.merge(&charts(), CHART, &found.build_patch(None)).await?;
     }
+    delete_old_config(api, found).await
+}
+
+async fn delete_old_config(api: &KubeApi<'_>, found: &TraefikValues) -> Result<(), KubeError> {
+    let Some(config) = found.find_old_config() else { return Ok(()) };
+    delete_unchanged(api, &chart_configs(), &config.metadata).await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::objects::testing::stored;
+    use muster_kube::objects::testing::stored;
 
     fn with_secrets(names: &[&str], config: Value) -> TraefikValues {
         let secrets: Vec<Value> = names.iter().map(|name| json!({ "name": name })).collect();
@@ -257,17 +239,17 @@ mod tests {
 
     #[test]
     fn a_users_secrets_stay_on_the_chart_and_come_after_musters() {
-        let patched = |names: &[&str], adds| {
-            with_secrets(names, Value::Null).build_patch(adds)["spec"]["valuesSecrets"].take()
+        let patched = |names: &[&str], reference| {
+            with_secrets(names, Value::Null).build_patch(reference)["spec"]["valuesSecrets"].take()
         };
 
-        let added = patched(&["other", SECRET], true);
+        let added = patched(&["other", SECRET], Some(build_reference()));
         assert_eq!(
             added.as_array().unwrap().iter().map(|one| &one["name"]).collect::<Vec<_>>(),
             [SECRET, "other"]
         );
-        assert_eq!(patched(&[SECRET, "other"], false), json!([{ "name": "other" }]));
-        assert!(patched(&[SECRET], false).is_null());
+        assert_eq!(patched(&[SECRET, "other"], None), json!([{ "name": "other" }]));
+        assert!(patched(&[SECRET], None).is_null());
     }
 
     #[test]
@@ -278,6 +260,7 @@ mod tests {
                 .chart
                 .metadata
                 .annotations
+                .get_or_insert_default()
                 .insert(super::super::MANIFEST_ANNOTATION.into(), "traefik".into());
             values
         };

@@ -1,33 +1,25 @@
 //! Finds out from pods and their `FailedMount` events whether the directory of a local volume is missing.
 
+use k8s_openapi::api::core::v1::Event;
 use muster_core::types::chain;
+use muster_kube::objects::pod::Pod;
+use muster_kube::prelude::*;
 use muster_policies::local_volumes::LocalClaim;
-use serde::Deserialize;
 
-use super::LIST_BYTES;
-use crate::objects::List;
-use crate::objects::pod::Pod;
-use crate::{KubeError, KubeReader};
-
-const FAILED_MOUNTS: &str = "/api/v1/events?fieldSelector=reason%3DFailedMount";
 /// How the kubelet's message ends for a `local` volume, and for a `hostPath` of the type `Directory`.
 const MISSING_DIRECTORY: [&str; 2] = [" does not exist", " is not a directory"];
 
 /// An event, which the kubelet repeats for as long as the pod waits.
-#[derive(Deserialize)]
 pub(super) struct FailedMount {
-    #[serde(default)]
     message: String,
-    #[serde(rename = "involvedObject")]
-    pod: PodReference,
-}
-
-#[derive(Deserialize)]
-struct PodReference {
-    uid: Option<String>,
+    pod_uid: String,
 }
 
 impl FailedMount {
+    fn of(event: Event) -> Option<Self> {
+        Some(Self { message: event.message?, pod_uid: event.involved_object.uid? })
+    }
+
     fn misses_directory_of(&self, volume: &str) -> bool {
         self.message.contains(&format!(" for volume \"{volume}\" "))
             && MISSING_DIRECTORY.iter().any(|end| self.message.ends_with(end))
@@ -36,56 +28,59 @@ impl FailedMount {
 
 /// Whether a pod has mounted its volumes. A sandbox proves it, because the kubelet creates that only afterwards.
 pub(super) fn has_mounted(pod: &Pod) -> bool {
-    let sandbox_condition = pod.status.conditions.find("PodReadyToStartContainers");
+    let sandbox_condition = pod.find_condition("PodReadyToStartContainers");
     let has_sandbox = sandbox_condition.is_some_and(|condition| condition.status == "True");
-    has_sandbox || pod.status.container_statuses.iter().any(|container| container.state.running.is_some())
+    has_sandbox || pod.has_running_container()
 }
 
 /// Whether a pod waits for the volume's missing directory. An event alone is no proof, because it
 /// outlives its cause by an hour.
 pub(super) fn waits_for_directory(pod: &Pod, volume: &str, failures: &[FailedMount]) -> bool {
-    let mut pod_failures =
-        failures.iter().filter(|failure| failure.pod.uid.as_ref() == Some(&pod.metadata.uid));
+    let mut pod_failures = failures.iter().filter(|failure| failure.pod_uid == pod.metadata.uid());
     !has_mounted(pod) && pod_failures.any(|failure| failure.misses_directory_of(volume))
 }
 
-impl KubeReader<'_> {
-    pub(super) async fn list_failed_mounts(&self) -> Result<Vec<FailedMount>, KubeError> {
-        let events: List<FailedMount> = self.read(FAILED_MOUNTS, LIST_BYTES, "the events").await?;
-        Ok(events.items)
-    }
+pub(super) async fn list_failed_mounts(api: &KubeReader<'_>) -> Result<Vec<FailedMount>, KubeError> {
+    let failed_mounts = ListParams::default().fields("reason=FailedMount");
+    api.list_reduced(&Collection::all(), &failed_mounts, FailedMount::of).await
+}
 
-    /// The scheduled pods that use a PersistentVolumeClaim.
-    pub(super) async fn list_claim_users(&self, namespace: &str, claim: &str) -> Result<Vec<Pod>, KubeError> {
-        let path = format!("/api/v1/namespaces/{namespace}/pods");
-        let mut pods: List<Pod> = self.read(&path, LIST_BYTES, "the pods").await?;
-        pods.items.retain(|pod| pod.spec.node_name.is_some() && pod.list_claims().any(|name| name == claim));
-        Ok(pods.items)
-    }
+/// The scheduled pods that use a PersistentVolumeClaim.
+pub(super) async fn list_claim_users(
+    api: &KubeReader<'_>,
+    namespace: &str,
+    claim: &str,
+) -> Result<Vec<Pod>, KubeError> {
+    let is_user = |pod: &Pod| pod.node_name().is_some() && pod.list_claims().any(|name| name == claim);
+    api.list_reduced(&Collection::within(namespace), &ListParams::default(), |pod| Some(pod).filter(is_user))
+        .await
+}
 
-    /// Updates each claim with what its pods show about its directory. To save requests, pods are listed only if
-    /// a mount has failed, or if the volume is older than its Node, which suggests that the machine was replaced.
-    pub(super) async fn check_directories(&self, claims: &mut [LocalClaim]) -> Result<(), KubeError> {
-        if claims.is_empty() {
-            return Ok(());
+/// Updates each claim with what its pods show about its directory. To save requests, pods are listed only if
+/// a mount has failed, or if the volume is older than its Node, which suggests that the machine was replaced.
+pub(super) async fn check_directories(
+    api: &KubeReader<'_>,
+    claims: &mut [LocalClaim],
+) -> Result<(), KubeError> {
+    if claims.is_empty() {
+        return Ok(());
+    }
+    // If the events cannot be read, go on, because a terminating machine still needs the list of claims.
+    let failures = list_failed_mounts(api).await.unwrap_or_else(|error| {
+        tracing::warn!(error = %chain(&error), "volumes without their directory cannot be reported");
+        Vec::new()
+    });
+
+    for claim in claims {
+        let has_failed = failures.iter().any(|failure| failure.misses_directory_of(&claim.volume));
+        if let Some((namespace, name)) = claim.name.split_once('/')
+            && (has_failed || claim.predates_node)
+        {
+            let users = list_claim_users(api, namespace, name).await?;
+            judge_directory(claim, &users, &failures);
         }
-        // If the events cannot be read, go on, because a terminating machine still needs the list of claims.
-        let failures = self.list_failed_mounts().await.unwrap_or_else(|error| {
-            tracing::warn!(error = %chain(&error), "volumes without their directory cannot be reported");
-            Vec::new()
-        });
-
-        for claim in claims {
-            let has_failed = failures.iter().any(|failure| failure.misses_directory_of(&claim.volume));
-            if let Some((namespace, name)) = claim.name.split_once('/')
-                && (has_failed || claim.predates_node)
-            {
-                let users = self.list_claim_users(namespace, name).await?;
-                judge_directory(claim, &users, &failures);
-            }
-        }
-        Ok(())
     }
+    Ok(())
 }
 
 fn judge_directory(claim: &mut LocalClaim, users: &[Pod], failures: &[FailedMount]) {
@@ -103,7 +98,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::objects::testing::stored;
+    use muster_kube::objects::testing::stored;
 
     const LOCAL: &str =
         r#"MountVolume.NewMounter initialization failed for volume "pv" : path "/srv/pv" does not exist"#;
@@ -112,7 +107,8 @@ mod tests {
     fn judge(mut claim: LocalClaim, pod_uid: &str, is_running: bool, message: &str) -> LocalClaim {
         let state = if is_running { json!({ "running": {} }) } else { json!({ "waiting": {} }) };
         let pod = json!({ "metadata": { "uid": pod_uid }, "status": { "containerStatuses": [{ "state": state }] } });
-        let failure = stored(json!({ "message": message, "involvedObject": { "uid": "p1" } }));
+        let event = stored(json!({ "message": message, "involvedObject": { "uid": "p1" } }));
+        let failure = FailedMount::of(event).unwrap();
 
         claim.volume = "pv".into();
         judge_directory(&mut claim, &[stored(pod)], &[failure]);

@@ -1,5 +1,5 @@
 use super::*;
-use crate::objects::testing::stored;
+use muster_kube::objects::testing::stored;
 
 fn pod(status: Value) -> Pod {
     stored(json!({ "status": status }))
@@ -19,7 +19,7 @@ fn only_the_taints_of_faults_block_and_only_a_persons_cordon_skips() {
 
     let mut node: Node = stored(json!({ "spec": { "unschedulable": true } }));
     assert!(is_skipped(&judge_node(&node).unwrap()));
-    node.metadata.labels.insert(CORDONED.into(), "true".into());
+    node.metadata.labels.get_or_insert_default().insert(CORDONED.into(), "true".into());
     assert_eq!(judge_node(&node), None);
 }
 
@@ -53,7 +53,7 @@ fn a_pod_on_the_hosts_network_proves_nothing() {
         pod(json!({ "podIP": "10.42.0.2", "containerStatuses": [{ "state": { "running": {} } }] }));
     assert!(runs_with_address(&running));
 
-    running.spec.host_network = true;
+    running.spec.get_or_insert_default().host_network = Some(true);
     assert!(!runs_with_address(&running));
 }
 

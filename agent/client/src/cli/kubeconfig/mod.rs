@@ -22,7 +22,6 @@ use muster_core::identity::access::AccessKey;
 use muster_core::identity::issued::IssuedKubeconfig;
 use muster_core::status::headline::find_store_failure;
 use muster_core::types::{server_url, url_host};
-use muster_kube::objects::DataObject;
 use muster_sys::edge::net::is_private;
 use muster_sys::edge::{clock, fs};
 use rcgen::{
@@ -297,8 +296,8 @@ fn choose_url<'a>(
 
 /// The DER of the certificate that k3s shows on port 6443. k3s keeps it as a Secret in a JSON file.
 fn serving_certificate(secret: &str) -> Option<Vec<u8>> {
-    let secret: DataObject = serde_json::from_str(secret).ok()?;
-    let chain = STANDARD.decode(secret.data.get("tls.crt")?).ok()?;
+    let secret: serde_json::Value = serde_json::from_str(secret).ok()?;
+    let chain = STANDARD.decode(secret["data"]["tls.crt"].as_str()?).ok()?;
     Some(Pem::iter_from_buffer(&chain).next()?.ok()?.contents)
 }
 

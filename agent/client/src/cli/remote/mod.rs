@@ -1,8 +1,6 @@
 //! Commands with `--kubeconfig`. They use only the Kubernetes API, where one server publishes Muster's status and
 //! log.
 
-mod config_file;
-
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -12,12 +10,11 @@ use muster_config::{Env, Flags};
 use muster_core::status::Status;
 use muster_core::types::{Instant, Phase, format_duration, lock};
 use muster_kube::reports::{PublishedReport, ReportKind};
-use muster_kube::{KubeApi, KubeError};
+use muster_kube::{KubeApi, KubeError, Kubeconfig};
 use muster_sys::edge::clock;
-use muster_sys::edge::http::{Http, HttpError, MutualTls, Trust};
+use muster_sys::edge::http::{Http, HttpError};
 use tokio::runtime::Runtime;
 
-use self::config_file::Kubeconfig;
 use super::status::freshness::{age, is_status_stale};
 use super::{advice, runtime};
 
@@ -34,14 +31,19 @@ const MIN_CLOCK_OFFSET: i64 = 5;
 /// The values of `--kubeconfig` and `--context`.
 #[derive(Debug, Clone)]
 pub struct Target {
-    pub file: PathBuf,
+    /// Only `KUBECONFIG` can name several.
+    files: Vec<PathBuf>,
     context: Option<String>,
 }
 
 impl Target {
     /// Targets the file's current context.
     pub fn of_file(file: PathBuf) -> Self {
-        Self { file, context: None }
+        Self { files: vec![file], context: None }
+    }
+
+    fn name_files(&self) -> String {
+        Vec::from_iter(self.files.iter().map(|file| file.display().to_string())).join(", ")
     }
 }
 
@@ -67,7 +69,7 @@ pub fn add_flags(mut command: clap::Command) -> clap::Command {
 
     let context = clap::Arg::new(CONTEXT_FLAG).long(CONTEXT_FLAG).value_name("NAME");
     // `--context` needs `--kubeconfig`, except where `choose_target` takes the file from `KUBECONFIG`.
-    let has_kubeconfig_variable = Env::of_process().kubeconfig.is_some();
+    let has_kubeconfig_variable = !Env::of_process().kubeconfigs.is_empty();
     let context = match command.get_name() {
         "status" | "why" if has_kubeconfig_variable => context.conflicts_with("server"),
         "health" if has_kubeconfig_variable => context.conflicts_with("server").requires("all"),
@@ -99,7 +101,7 @@ fn choose_target(
     }
     let context: Option<String> = arguments.get_one(CONTEXT_FLAG).cloned();
     if let Some(file) = arguments.get_one(FILE_FLAG).cloned() {
-        return Some(Target { file, context });
+        return Some(Target { files: vec![file], context });
     }
 
     let only_reads_cluster = match command {
@@ -113,7 +115,7 @@ fn choose_target(
     if !only_reads_cluster || (context.is_none() && means_this_computer) {
         return None;
     }
-    env.kubeconfig.clone().map(|file| Target { file, context })
+    (!env.kubeconfigs.is_empty()).then(|| Target { files: env.kubeconfigs.clone(), context })
 }
 
 /// A cluster that is reached through a kubeconfig.
@@ -131,7 +133,12 @@ struct CachedStatus {
 
 impl Remote {
     pub fn open(target: &Target) -> anyhow::Result<Self> {
-        let config = Kubeconfig::read(&target.file, target.context.as_deref())?;
+        let config = Kubeconfig::read(&target.files, target.context.as_deref(), &Env::of_process()).map_err(|error| {
+            anyhow!(
+                "cannot use the kubeconfig {}: {error:#}. To get one: muster kubeconfig --server URL --token-file FILE",
+                target.name_files()
+            )
+        })?;
         Ok(Self { config, http: Http::new(), runtime: runtime()?, cached: Mutex::default() })
     }
 
@@ -147,14 +154,7 @@ impl Remote {
     }
 
     pub fn api<'a>(&self, http: &'a Http) -> KubeApi<'a> {
-        let authorities = self.config.server_ca.clone().into_bytes();
-        let trust = match self.config.server_name.clone() {
-            Some(name) => Trust::Named { authorities, name },
-            None => Trust::Only(authorities),
-        };
-
-        let tls = MutualTls { trust, certificate: self.config.certificate.clone() };
-        KubeApi::at_url(http, &self.config.server, tls)
+        KubeApi::of_kubeconfig(http, &self.config)
     }
 
     pub fn sleep(&self, duration: Duration) {
@@ -277,12 +277,15 @@ mod tests {
                 .unwrap();
             let flags = Flags::from_arg_matches(&matches).unwrap();
             let env = Env::of(&[("KUBECONFIG", ":first:second")]);
-            choose_target(&matches, &flags, &env, || is_workstation)
-                .map(|target| target.file.display().to_string())
+            choose_target(&matches, &flags, &env, || is_workstation).map(|target| target.name_files())
         };
 
         for line in ["status", "why", "health --all", "log"] {
-            assert_eq!((choose(line, true).as_deref(), choose(line, false)), (Some("first"), None), "{line}");
+            assert_eq!(
+                (choose(line, true).as_deref(), choose(line, false)),
+                (Some("first, second"), None),
+                "{line}"
+            );
             assert_eq!(choose(&format!("{line} --kubeconfig own"), false).as_deref(), Some("own"), "{line}");
         }
         for line in [

@@ -1,6 +1,7 @@
 //! Requests to the Kubernetes API that no driver's story makes.
 
 mod network;
+mod node_watch;
 mod protection;
 mod rebind;
 mod test_pod;
@@ -10,9 +11,11 @@ use muster_core::k3s::K3sRole;
 use muster_core::status::UpgradePlans;
 use muster_core::types::labels::{CORDONED, DESTROYED, ORDER, OUT_OF_SERVICE};
 use muster_core::types::{Known, NodeReady};
+use muster_kube::counts::Kind;
 use muster_kube::reports::ReportKind;
 use muster_kube::workloads;
 use muster_policies::add_ons::AddOn;
+use muster_requests::add_ons::read_add_ons;
 use serde_json::{Value, json};
 
 use crate::engine::testing::{Idle, Machine, reply};
@@ -44,7 +47,7 @@ fn an_object_is_absent_only_if_the_api_itself_says_so() {
     let machine = Machine::new(Idle(|_, _| Some(reply(404, "no such page"))));
     machine.call_api(async |api| {
         assert!(matches!(api.node("node9").await, Known::Unknown(_)));
-        assert!(matches!(api.count("/api/v1/pods").await, Known::Unknown(_)));
+        assert!(matches!(api.count(Kind::Pods, None).await, Known::Unknown(_)));
         assert!(api.read_report(ReportKind::Status).await.is_err());
     });
 }
@@ -63,9 +66,9 @@ fn a_list_includes_its_later_pages() {
     }));
 
     machine.call_api(async |api| {
-        let nodes = api.nodes("").await.unwrap();
+        let nodes = api.all_nodes().await.unwrap();
         assert_eq!(Vec::from_iter(nodes.iter().map(|node| node.name.as_str())), ["a", "b"]);
-        assert_eq!(api.count("/api/v1/nodes?limit=1").await, Known::Yes(5));
+        assert_eq!(api.count(Kind::Nodes, None).await, Known::Yes(5));
     });
 }
 
@@ -204,14 +207,14 @@ fn a_large_answer_is_read_and_a_refusal_is_no_absence() {
         let node = api.node("node2").await.required("").unwrap();
         assert!(api.lease("muster").await.yes().is_some());
         assert_eq!(api.list_kubelet_leases().await.unwrap().len(), 1);
-        assert_eq!(api.count("/api/v1/nodes").await, Known::Yes(3));
+        assert_eq!(api.count(Kind::Nodes, None).await, Known::Yes(3));
         api.uncordon("node2", &node.uid).await.unwrap();
         assert!(api.delete_node("node2", &node.uid).await.unwrap());
     });
 
     let machine = Machine::new(Idle(|_, _| Some(reply(403, json!({ "items": [], "reason": "NotFound" })))));
     machine.call_api(async |api| {
-        assert!(api.count("/api/v1/nodes").await.is_unknown());
+        assert!(api.count(Kind::Nodes, None).await.is_unknown());
         let unread = api.lease("muster").await.into_result().unwrap_err();
         assert!(unread.cause.contains("403"), "{unread}");
     });
@@ -254,7 +257,7 @@ fn an_add_on_is_read_with_its_own_pods_and_with_what_a_user_has_added() {
         let path = format!("/apis/policy/v1/namespaces/kube-system/poddisruptionbudgets/{budget}");
         machine.with_story(|_, outside| outside.api.put(&path, json!({ "spec": { "selector": {} } })));
 
-        let seen = machine.call_api(async |api| api.read_add_ons().await.unwrap()).seen.add_ons.remove(0);
+        let seen = machine.call_api(async |api| read_add_ons(api).await.unwrap()).seen.add_ons.remove(0);
         assert_eq!((seen.add_on, seen.is_rolling_out, seen.has_stop_delay), (AddOn::CoreDns, false, false));
         assert_eq!(
             (seen.is_autoscaled, seen.has_users_budget, seen.has_budget),

@@ -110,7 +110,7 @@ pub(crate) fn node_seen(node: &NodeInfo) -> NodeSeen {
 mod tests {
     use muster_core::types::labels::OUT_OF_SERVICE;
     use muster_core::types::{Known, NodeReady};
-    use muster_kube::objects::node::Taint;
+    use muster_kube::objects::taint::{Taint, TaintExt as _};
 
     use super::*;
     use crate::engine::testing::{Idle, Machine};

@@ -14,10 +14,9 @@ use muster_core::types::labels::{CORDONED, IDENTITY, INSTANCE, ORDER, SCALE_DOWN
 use muster_core::types::{Datastore, Instance, Known, MemberSeen, NodeId, Why, chain, lock, try_yes};
 use muster_k3s::etcd::EtcdApi;
 use muster_k3s::facts::ListedMember;
-use muster_kube::CONTROL_PLANE;
 use muster_kube::former_server::FORMER_SERVER;
-use muster_kube::objects::node::Node;
 use muster_kube::pools::NodeUpdate;
+use muster_kube::{CONTROL_PLANE, NodeInfo};
 use muster_sys::edge::clock;
 use serde_json::{Value, json};
 
@@ -124,12 +123,12 @@ impl RealWorld {
         if !lock(&self.ledger).record().is_member_server() {
             return Ok(Outcome::Refused("this node is not a server".to_owned()));
         }
-        let build_patch = |node: &Node| {
+        let build_patch = |node: &NodeInfo| {
             let mut patch = json!({ "metadata": { "annotations": { IDENTITY: self.node.id.as_str() } } });
             if self.database.is_used() {
                 patch["metadata"]["labels"] = json!({ CONTROL_PLANE: "true" });
             }
-            if node.metadata.annotation(SCALE_DOWN_DISABLED).is_none() {
+            if !node.annotations.contains_key(SCALE_DOWN_DISABLED) {
                 patch["metadata"]["annotations"][SCALE_DOWN_DISABLED] = json!("true");
             }
             patch

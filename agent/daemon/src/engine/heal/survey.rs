@@ -32,9 +32,9 @@ use crate::engine::tasks::{Job, Output, Probe, Sensor};
 const STEADY_INTERVAL: Duration = Duration::from_secs(3);
 /// The interval while something is wrong.
 const ALERT_INTERVAL: Duration = Duration::from_secs(1);
-/// How often all Nodes are listed while decisions about unreachable machines depend on the list.
+/// How often a census is taken while decisions about unreachable machines depend on it.
 const CENSUS_INTERVAL: Duration = Duration::from_secs(60);
-/// How often all Nodes are listed only to be counted.
+/// How often a census is taken only to count the Nodes.
 const IDLE_CENSUS_INTERVAL: Duration = Duration::from_secs(600);
 const MAX_TERMINATED_PER_ROUND: usize = 16;
 const DRAIN_RETRY_DELAY: Duration = Duration::from_secs(3);
@@ -491,7 +491,7 @@ impl Surveyor {
         Known::Yes(nodes)
     }
 
-    /// The census is rare, because the list of all Nodes is long in a large cluster.
+    /// The census is rare, because it may read the pods of every silent Node.
     async fn take_census_if_due(&self, output: &Output<Findings>, input: &SurveyInput) {
         let now = clock::now();
         let is_needed = input.may_have_machine_without_node || input.deletes_dead_agents;
@@ -503,7 +503,7 @@ impl Surveyor {
         }
 
         let Known::Yes(api) = self.reader() else { return };
-        let nodes = match api.nodes(/* selector */ "").await {
+        let nodes = match api.watched_nodes().await {
             Ok(nodes) => nodes,
             Err(error) => {
                 tracing::debug!(error = %chain(&error), "the Nodes were not listed");

@@ -11,7 +11,6 @@ use muster_core::types::{Instant, Known, Why, chain};
 use muster_kube::KubeError;
 use muster_report::events::{Event, EventQueue};
 use muster_sys::edge::clock;
-use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
 
 use crate::engine::heal::survey::Surveyor;
@@ -89,17 +88,13 @@ fn rule_of(why: Option<&Why>) -> String {
 /// Sends one write. Returns false if it should be tried again.
 async fn send(kube_client: &Surveyor, write: &Write, own_node: &str) -> bool {
     let Known::Yes(api) = kube_client.kube() else { return false };
-    let (mode, path, body) = match write {
-        Write::Event(event) => {
-            (WriteMode::Create, "/api/v1/namespaces/default/events".to_owned(), event_object(event, own_node))
+    let written = match write {
+        Write::Event(event) => api.create_node_event(&event_object(event, own_node)).await,
+        Write::Condition(why) => {
+            api.patch_node_conditions(own_node, &condition_patch(why.as_ref(), clock::wall_seconds())).await
         }
-        Write::Condition(why) => (
-            WriteMode::StrategicMerge,
-            format!("/api/v1/nodes/{own_node}/status"),
-            condition_patch(why.as_ref(), clock::wall_seconds()),
-        ),
     };
-    let Err(error) = api.put(mode, &path, &body, "a report of Muster").await else { return true };
+    let Err(error) = written else { return true };
     tracing::debug!(error = %chain(&error), "an Event or the Node condition was not written");
     // These errors count as finished, because the API will never accept the request.
     matches!(error, KubeError::Status { status: 400 | 409 | 422, .. })

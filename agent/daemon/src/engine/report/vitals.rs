@@ -5,11 +5,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use muster_core::status::{StatusEtcd, StatusLacking, StatusVitals, UpgradePlans};
-use muster_core::types::{Instant, Known, NodeReady};
+use muster_core::types::{Instant, Known};
 use muster_k3s::facts::ListedMember;
-use muster_k3s::vitals::{
-    EtcdMetrics, EtcdState, UnreadyWorkload, etcd_metrics, list_unready_system_workloads,
-};
+use muster_k3s::vitals::{EtcdMetrics, EtcdState, etcd_metrics};
+use muster_kube::unready::UnreadyWorkload;
 use muster_sys::edge::{clock, fs};
 
 use crate::engine::client::Reader;
@@ -32,7 +31,6 @@ pub(crate) struct VitalsSeen {
     api_certificate_bytes: Option<u64>,
     /// Who manages the Plans of system-upgrade-controller, if the cluster has any.
     upgrade_plans: Option<UpgradePlans>,
-    next_node_list_at: Instant,
     /// The latest renewal of each component's Lease, and when it was first seen.
     renewals: BTreeMap<&'static str, (String, Instant)>,
 }
@@ -144,8 +142,8 @@ impl Sensor for VitalsSensor {
                 api.lease(component).await.yes().and_then(|lease| lease.renewed.clone())
             });
             let (lacking, scheduler, controllers) =
-                tokio::join!(list_unready_system_workloads(api), scheduler, controllers);
-            (lacking, [scheduler, controllers])
+                tokio::join!(api.list_unready_system_workloads(), scheduler, controllers);
+            (Known::of_result("the system's workloads", lacking), [scheduler, controllers])
         };
         let (state, metrics, (lacking, renewals)) =
             tokio::join!(state, etcd_metrics(&reader.http, reader.loopback), workloads_and_leases);
@@ -161,16 +159,10 @@ impl Sensor for VitalsSensor {
                 seen.record_lease_renewal(now, component, renewed);
             }
         });
-        if let Some(api) = kube.yes()
-            && now >= output.peek(|seen| seen.next_node_list_at)
-        {
-            let nodes = api.nodes(/* label selector */ "").await.unwrap_or_default();
-            output.amend(|seen| {
-                // The next list is due one second later for each Node, to spare a large cluster's API.
-                seen.next_node_list_at = now + Duration::from_secs(nodes.len() as u64);
-                let not_ready = nodes.iter().filter(|node| node.ready != Known::Yes(NodeReady::Ready));
-                seen.not_ready = not_ready.map(|node| node.name.clone()).collect();
-            });
+        if let Some(api) = kube.yes() {
+            let nodes = api.watched_nodes_as_written().await.unwrap_or_default();
+            let not_ready = nodes.iter().filter(|node| !node.is_ready()).map(|node| node.name.clone());
+            output.amend(|seen| seen.not_ready = not_ready.collect());
         }
         if let Known::Yes(api) = &kube
             && let Ok(plans) = api.find_upgrade_plans().await

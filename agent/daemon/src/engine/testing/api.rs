@@ -11,6 +11,10 @@ use muster_sys::edge::clock;
 use muster_sys::edge::http::HttpResponse;
 use serde_json::{Value, json};
 
+pub const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
+pub const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings";
+const NODES: &str = "/api/v1/nodes/";
+
 pub type Request = hyper::Request<Vec<u8>>;
 
 pub fn reply(status: u16, body: impl ToString) -> HttpResponse {
@@ -31,6 +35,8 @@ fn refuse(status: u16, reason: &str) -> HttpResponse {
 pub struct Api {
     objects: BTreeMap<String, Value>,
     version: u64,
+    /// The lines of a watch of the Nodes, by their version.
+    node_events: BTreeMap<u64, String>,
 }
 
 impl Api {
@@ -45,7 +51,14 @@ impl Api {
         if metadata["uid"].is_null() {
             metadata["uid"] = json!(format!("uid-{}", self.version));
         }
+        self.record_event(path, if self.has(path) { "MODIFIED" } else { "ADDED" }, &object);
         self.objects.insert(path.to_owned(), object);
+    }
+
+    fn record_event(&mut self, path: &str, kind: &str, object: &Value) {
+        if path.starts_with(NODES) {
+            self.node_events.insert(self.version, format!("{}\n", json!({ "type": kind, "object": object })));
+        }
     }
 
     /// `null` if there is no such object.
@@ -64,7 +77,10 @@ impl Api {
     }
 
     pub fn remove(&mut self, path: &str) {
-        self.objects.remove(path);
+        let Some(mut object) = self.objects.remove(path) else { return };
+        self.version += 1;
+        object["metadata"]["resourceVersion"] = json!(self.version.to_string());
+        self.record_event(path, "DELETED", &object);
     }
 
     pub fn list(&self, path: &str) -> Vec<&Value> {
@@ -87,6 +103,13 @@ impl Api {
         // Muster's admission policy is in force, unless a story answers the probe itself.
         if method == "PATCH" && request.uri().query() == Some("dryRun=All") {
             return reply(403, json!({ "message": Stage::InForce.message() }));
+        }
+        if let Some(query) = request.uri().query().filter(|query| query.starts_with("watch=true")) {
+            let since: u64 = query.rsplit_once("resourceVersion=").unwrap().1.parse().unwrap();
+            return reply(
+                200,
+                String::from_iter(self.node_events.range(since + 1..).map(|(_, line)| line.as_str())),
+            );
         }
         if Place::parse(path).name.is_none() {
             return if method == "POST" { self.create(path, body) } else { self.select(request) };
@@ -141,7 +164,7 @@ impl Api {
                 });
             }
         }
-        reply(200, json!({ "items": items }))
+        reply(200, json!({ "metadata": { "resourceVersion": self.version.to_string() }, "items": items }))
     }
 }
 

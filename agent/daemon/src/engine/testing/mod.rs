@@ -13,7 +13,7 @@ mod process;
 mod script;
 mod story;
 
-pub use api::{Api, Request, relay, reply};
+pub use api::{Api, BINDINGS, POLICIES, Request, relay, reply};
 pub use bystander::Bystander;
 pub use checks::survives_every_fault;
 pub use engine::{build_ca, build_database, build_rotated_cas, is_woken, put_file, with_engine};

@@ -168,7 +168,10 @@ impl<S: Story> Seam for Script<S> {
     fn answer(&self, request: &Request) -> io::Result<hyper::Response<Vec<u8>>> {
         self.admit(&format!("{} {}", request.method(), request.uri().path()))?;
         let target = request.uri().path_and_query().map_or("", |target| target.as_str());
-        self.with_story(|_, outside| outside.requests.push(format!("{} {target}", request.method())));
+        // A watch is one request, but the seam is asked for it again and again.
+        if !target.contains("watch=true") {
+            self.with_story(|_, outside| outside.requests.push(format!("{} {target}", request.method())));
+        }
         if !self.with_story(|story, _| story.is_listening(request)) {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }

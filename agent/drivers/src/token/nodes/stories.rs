@@ -9,9 +9,9 @@ use muster_core::gossip::{Peer, Role};
 use muster_core::ledger::Record;
 use muster_core::types::labels::WORKER;
 use muster_daemon::engine::testing::Need::Own;
+use muster_daemon::engine::testing::{BINDINGS, POLICIES};
 use muster_daemon::engine::testing::{Expected, Machine, Outside, OwnFact, Story, survives_every_fault};
 use muster_kube::protection::policy::{NAME, Stage, build_binding, build_policy};
-use muster_kube::protection::{BINDINGS, POLICIES};
 use muster_policies::token::Token;
 use serde_json::json;
 

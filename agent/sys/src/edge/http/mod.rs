@@ -10,7 +10,6 @@
 pub mod aws;
 pub mod challenge;
 pub mod serve;
-mod server_name;
 pub mod web;
 
 use std::collections::HashMap;
@@ -37,17 +36,22 @@ pub enum Trust {
     Anyone,
     /// A server whose certificate was signed by one of these CAs (PEM) and names the requested address.
     Only(Vec<u8>),
-    /// Like `Only`, but the certificate has this name, whatever address is requested.
-    Named { authorities: Vec<u8>, name: String },
 }
 
-/// A client certificate with its key, PEM, in one text. Not printed.
+/// A client certificate with its key, both PEM. Not printed.
 #[derive(Clone)]
-pub struct ClientCertificate(Secret);
+pub struct ClientCertificate {
+    pub chain: String,
+    pub key: Secret,
+}
 
 impl ClientCertificate {
     pub fn new(certificate: &str, key: &Secret) -> Self {
-        Self(Secret::new(format!("{certificate}\n{}", key.expose())))
+        Self { chain: certificate.to_owned(), key: key.clone() }
+    }
+
+    fn to_pem(&self) -> Secret {
+        Secret::new(format!("{}\n{}", self.chain, self.key.expose()))
     }
 }
 
@@ -69,6 +73,11 @@ impl MutualTls {
         };
         let certificate = ClientCertificate::new(&certificate, &key);
         Known::Yes(Self { trust: Trust::Only(ca.into_bytes()), certificate })
+    }
+
+    /// It changes when the authority, the certificate or its key does.
+    pub fn fingerprint(&self) -> [u8; 32] {
+        client_key(&self.trust, Credentials::Certificate(&self.certificate))
     }
 
     pub fn request<'a>(&'a self, url: &'a str, timeout: Duration, most_bytes: usize) -> HttpRequest<'a> {
@@ -116,8 +125,6 @@ pub enum WriteMode {
     Replace,
     /// Changes only these fields. A null removes one.
     Merge,
-    /// Like `Merge`, but lists of Kubernetes objects are merged by their keys.
-    StrategicMerge,
 }
 
 /// A response with any status. It has no `Debug`, because headers and body may contain secrets.
@@ -189,6 +196,7 @@ impl HttpError {
 #[derive(Default)]
 pub struct Http {
     clients: Mutex<HashMap<[u8; 32], Client>>,
+    shared: Mutex<http::Extensions>,
     user_agent: Option<&'static str>,
 }
 
@@ -200,6 +208,15 @@ impl Http {
     /// For a program other than Muster, which needs its own `User-Agent`.
     pub fn named(user_agent: &'static str) -> Self {
         Self { user_agent: Some(user_agent), ..Self::default() }
+    }
+
+    pub fn user_agent(&self) -> &'static str {
+        self.user_agent.unwrap_or(USER_AGENT)
+    }
+
+    /// The connections of another client library, which last as long as this one's.
+    pub fn shared<T: Clone + Default + Send + Sync + 'static>(&self) -> T {
+        lock(&self.shared).get_or_insert_default::<T>().clone()
     }
 
     /// # Errors
@@ -222,15 +239,8 @@ impl Http {
             WriteMode::Create => (Method::POST, JSON),
             WriteMode::Replace => (Method::PUT, JSON),
             WriteMode::Merge => (Method::PATCH, "application/merge-patch+json"),
-            WriteMode::StrategicMerge => (Method::PATCH, "application/strategic-merge-patch+json"),
         };
         self.send(method, request, Some((content_type, body)), None).await
-    }
-
-    /// # Errors
-    /// As [`Http::get`]; whether the object was deleted is then unknown.
-    pub async fn delete(&self, request: &HttpRequest<'_>, body: Vec<u8>) -> Result<HttpResponse, HttpError> {
-        self.send(Method::DELETE, request, Some((JSON, body)), None).await
     }
 
     /// GET, or POST if there is a JSON body, for an answer of any length: with status 200, each part goes to `sink`.
@@ -274,7 +284,7 @@ impl Http {
         if crate::edge::seam::current().is_some() {
             return Ok(testing::idle_client());
         }
-        let key = client_key(request);
+        let key = client_key(request.trust, request.credentials);
         let mut clients = lock(&self.clients);
         if let Some(client) = clients.get(&key) {
             return Ok(client.clone());
@@ -296,14 +306,10 @@ impl Http {
         }
         builder = match request.trust {
             Trust::Anyone => builder.tls_danger_accept_invalid_certs(true),
-            Trust::Named { authorities, name } => {
-                let tls = server_name::configure(authorities, name, request.credentials);
-                builder.tls_backend_preconfigured(tls.map_err(|error| error.to_string())?)
-            }
             Trust::Only(pem) => builder.tls_certs_only(authorities(pem).map_err(|error| error.to_string())?),
         };
-        if let Credentials::Certificate(ClientCertificate(pem)) = request.credentials {
-            let identity = Identity::from_pem(pem.expose().as_bytes());
+        if let Credentials::Certificate(certificate) = request.credentials {
+            let identity = Identity::from_pem(certificate.to_pem().expose().as_bytes());
             builder = builder.identity(identity.map_err(|error| first_cause(&error))?);
         }
         builder.build().map_err(|error| first_cause(&error))
@@ -379,23 +385,19 @@ fn plain_builder() -> ClientBuilder {
 }
 
 /// The key of the cache of clients: a hash of the request's trust and its client certificate.
-fn client_key(request: &HttpRequest<'_>) -> [u8; 32] {
+fn client_key(trust: &Trust, credentials: Credentials<'_>) -> [u8; 32] {
     let mut context = ring::digest::Context::new(&ring::digest::SHA256);
-    match request.trust {
+    match trust {
         Trust::Anyone => context.update(b"anyone"),
-        Trust::Named { authorities, name } => {
-            context.update(format!("named {} {name} {} ", name.len(), authorities.len()).as_bytes());
-            context.update(authorities);
-        }
         Trust::Only(pem) => {
             context.update(b"only");
             context.update(&pem.len().to_be_bytes());
             context.update(pem);
         }
     }
-    if let Credentials::Certificate(ClientCertificate(pem)) = request.credentials {
+    if let Credentials::Certificate(certificate) = credentials {
         context.update(b"identity");
-        context.update(pem.expose().as_bytes());
+        context.update(certificate.to_pem().expose().as_bytes());
     }
     let mut key = [0_u8; 32];
     key.copy_from_slice(context.finish().as_ref());
@@ -404,18 +406,28 @@ fn client_key(request: &HttpRequest<'_>) -> [u8; 32] {
 
 /// Translates the library's error. It may contain the URL, never a header.
 pub fn classify_error(url: &str, timeout: Duration, error: &reqwest::Error) -> HttpError {
-    let url = url.to_owned();
     if error.is_timeout() {
-        return HttpError::Timeout { url, timeout };
+        return HttpError::Timeout { url: url.to_owned(), timeout };
     }
-    let mut next: Option<&(dyn StdError + 'static)> = Some(error);
+    let other = || HttpError::Other {
+        url: url.to_owned(),
+        cause: first_cause(error),
+        connected: !error.is_connect(),
+    };
+    classify_cause(url, error).unwrap_or_else(other)
+}
+
+/// Finds a refused connection or a failure of TLS among the causes of an error.
+pub fn classify_cause(url: &str, error: &(dyn StdError + 'static)) -> Option<HttpError> {
+    let url = url.to_owned();
+    let mut next = Some(error);
     while let Some(cause) = next {
         if let Some(tls) = cause.downcast_ref::<rustls::Error>() {
-            return HttpError::Tls { url, cause: tls.to_string() };
+            return Some(HttpError::Tls { url, cause: tls.to_string() });
         }
         if let Some(io) = cause.downcast_ref::<std::io::Error>() {
             if io.kind() == ErrorKind::ConnectionRefused {
-                return HttpError::Refused { url };
+                return Some(HttpError::Refused { url });
             }
             // An I/O error hides the error that it wraps from the chain of sources, even another I/O error.
             if let Some(inner) = io.get_ref() {
@@ -425,7 +437,7 @@ pub fn classify_error(url: &str, timeout: Duration, error: &reqwest::Error) -> H
         }
         next = cause.source();
     }
-    HttpError::Other { url, cause: first_cause(error), connected: !error.is_connect() }
+    None
 }
 
 #[cfg(any(test, feature = "testing"))]

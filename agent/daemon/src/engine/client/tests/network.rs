@@ -1,6 +1,7 @@
 //! The addresses that the probes of the pods' network use.
 
 use muster_policies::pod_tests::network::Target;
+use muster_requests::network_targets::{find_network_targets, find_portless_service};
 use serde_json::{Value, json};
 
 use super::store;
@@ -42,7 +43,8 @@ fn list_addresses(change: Option<(&'static str, Value)>) -> String {
 
     let peers = ["node2".to_owned(), "node3".to_owned()];
     let machine = store(objects.into_iter().chain(change));
-    let targets = machine.call_api(async |api| api.find_network_targets(api, "node1", &peers).await).unwrap();
+    let targets =
+        machine.call_api(async |api| find_network_targets(api, api, "node1", &peers).await).unwrap();
     assert_eq!(Vec::from_iter(targets.sources.iter().map(|pod| pod.name.as_str())), ["lb-1"]);
     Vec::from_iter(targets.addresses.iter().map(|(_, address)| address.to_string())).join(" ")
 }
@@ -71,7 +73,7 @@ fn a_service_lacks_its_port_only_if_no_other_node_serves_it() {
             ("/api/v1/namespaces/kube-system/pods/lb-1", pod.clone()),
             ("/api/v1/namespaces/kube-system/services/traefik", service),
         ]);
-        let found = machine.call_api(async |api| api.find_portless_service().await).unwrap();
+        let found = machine.call_api(async |api| find_portless_service(api).await).unwrap();
         let expected = is_portless.then(|| Target::PortlessService("kube-system/traefik".into()));
         assert_eq!(found.map(|(target, _)| target), expected);
     }

@@ -2,6 +2,8 @@
 
 use muster_core::types::Known;
 use muster_core::types::labels::OUT_OF_SERVICE;
+use muster_requests::local_volumes::rebind::{rebind as move_claim, refuse_writers};
+use muster_requests::local_volumes::{NodeSource, list_local_claims};
 use muster_sys::edge::http::HttpResponse;
 use serde_json::{Value, json};
 
@@ -64,8 +66,8 @@ fn rebind(machine: &Machine<Idle>) -> anyhow::Result<()> {
     machine.call_api(async |api| {
         let plan = api.plan_rebind("shop", "data").await?;
         let target = api.node("node3").await.yes().cloned().unwrap();
-        api.refuse_writers(&plan, "node3", &[]).await?;
-        api.rebind(&plan, &target, &[]).await
+        refuse_writers(api, &plan, "node3", &[]).await?;
+        move_claim(api, &plan, &target, &[]).await
     })
 }
 
@@ -118,7 +120,7 @@ fn a_volume_that_moves_back_is_no_longer_stale_there() {
     machine.call_api(async |api| {
         let plan = api.plan_rebind("shop", "data").await.unwrap();
         let target = api.node("node2").await.yes().cloned().unwrap();
-        api.rebind(&plan, &target, &[]).await.unwrap();
+        move_claim(api, &plan, &target, &[]).await.unwrap();
     });
     assert_volume_on(&machine, "node2");
     assert!(!is_copy_stale_on_old_node(&machine));
@@ -219,7 +221,7 @@ fn a_saved_volume_is_reported_once_no_command_can_be_at_work_on_it() {
             "/api/v1/namespaces/kube-system/configmaps/saved",
             json!({ "metadata": metadata }),
         )]);
-        let list = machine.call_api(async |api| api.list_local_claims().await).unwrap();
+        let list = machine.call_api(async |api| list_local_claims(api, NodeSource::Api).await).unwrap();
         assert_eq!(list.interrupted.iter().any(|rebind| rebind.claim == "shop/data"), is_reported);
     }
 }
@@ -227,8 +229,10 @@ fn a_saved_volume_is_reported_once_no_command_can_be_at_work_on_it() {
 #[test]
 fn a_failed_mount_shows_that_a_claim_lacks_its_directory() {
     let machine = build_cluster();
-    let lacks_directory =
-        || machine.call_api(async |api| api.list_local_claims().await).unwrap().claims[0].lacks_directory;
+    let lacks_directory = || {
+        machine.call_api(async |api| list_local_claims(api, NodeSource::Api).await).unwrap().claims[0]
+            .lacks_directory
+    };
     machine.with_story(|_, outside| outside.api.put(POD, build_pod(json!({ "phase": "Pending" }))));
     assert!(!lacks_directory());
 

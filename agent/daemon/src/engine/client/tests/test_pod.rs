@@ -3,8 +3,8 @@
 use muster_core::k3s::K3sRole;
 use muster_core::types::labels::POD_TEST;
 use muster_kube::KubeApi;
-use muster_kube::test_pod::{Progress, TestPod};
 use muster_policies::pod_tests::{Assignment, Part};
+use muster_requests::test_pod::{Progress, TestPod};
 use muster_sys::edge::http::Http;
 use serde_json::{Value, json};
 

@@ -106,8 +106,8 @@ fn a_server_takes_a_free_lease_and_reads_the_servers_and_the_nodes_that_muster_h
 #[test]
 fn the_lease_of_another_server_is_taken_only_after_it_has_expired() {
     let machine = build_cluster();
-    let renew = |time: usize| {
-        let spec = json!({ "holderIdentity": "other", "renewTime": time.to_string(), "leaseTransitions": 4 });
+    let renew = |time: i64| {
+        let spec = json!({ "holderIdentity": "other", "renewTime": clock::utc(time) + ".000000Z", "leaseTransitions": 4 });
         machine.with_story(|_, outside| outside.api.put(LEASE, json!({ "spec": spec })));
     };
 
@@ -200,7 +200,7 @@ fn all_nodes_are_listed_each_minute_only_if_a_machine_may_be_gone() {
             );
             read_after(real, 70).await;
         });
-        assert_eq!(count_requests(&machine, "GET /api/v1/nodes?limit=50"), lists);
+        assert_eq!(count_requests(&machine, "GET /api/v1/nodes?limit="), lists);
     }
 }
 

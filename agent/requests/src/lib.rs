@@ -1,0 +1,9 @@
+//! The features' requests to the Kubernetes API. Each module turns objects into the facts of a policy, and that
+//! policy's steps into writes. A function that takes a `KubeReader` changes nothing.
+
+pub mod add_ons;
+pub mod failover;
+pub mod leftovers;
+pub mod local_volumes;
+pub mod network_targets;
+pub mod test_pod;
