@@ -85,7 +85,7 @@ impl RealWorld {
         self.instances.look_up(instances_to_look_up(seen), &self.settings.discovery.clouds);
         // Once the reason for a drain has passed, pods return, so the next change must drain this machine again.
         if !seen.needs_own_drain() {
-            self.survey.forget_drain(&self.node.name);
+            self.survey.drainer.forget_drain(&self.node.name);
         }
         self.host.run_probes(&self.settings);
         self.backups.update_search(seen, &self.settings);
@@ -104,7 +104,7 @@ impl RealWorld {
 
         let supplies = &mut self.drivers.supplies;
         self.k3s.use_passwords(supplies.password_id.as_deref());
-        self.survey.follow_leave(seen, &supplies.local_claims);
+        self.survey.drainer.follow_leave(seen, &supplies.local_claims);
         self.reporter.warnings.append(&mut supplies.warnings);
         // Switch gossip to the new token now, before this machine announces that it uses that token.
         if let Some((sending_token, also_accepted)) = supplies.gossip_tokens.take() {

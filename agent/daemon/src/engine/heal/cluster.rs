@@ -195,7 +195,9 @@ impl ClusterOps for RealWorld {
     async fn remove(&mut self, member: &EtcdMember, node: Option<&NodeSeen>) -> Outcome {
         if member.seen.node == self.node.name {
             // A server that had the time to drain also waits until its clients have gone elsewhere.
-            if self.survey.is_drained(&self.node.name) && !self.peers.listener.has_traffic_moved_away() {
+            if self.survey.drainer.is_drained(&self.node.name)
+                && !self.peers.listener.has_traffic_moved_away()
+            {
                 return Outcome::Begun;
             }
             leadership::hand_over(&self.http, &self.k3s, &self.node.name, &self.peers.view).await;
@@ -247,7 +249,7 @@ impl ClusterOps for RealWorld {
 
     async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome {
         if matches!(change, NodeChange::ClearOrderAndCordon) {
-            self.survey.forget_drain(&node.name);
+            self.survey.drainer.forget_drain(&node.name);
         }
         let kube_client = self.kube_client();
         let api = match kube_client.kube().required(NO_CLIENT_CERT) {
@@ -271,12 +273,12 @@ impl ClusterOps for RealWorld {
     }
 
     async fn drain(&mut self, node: &NodeSeen, purpose: DrainFor) -> Outcome {
-        let begun = self.survey.drain(self.kube_client(), node, purpose, self.settings.healing.drain);
+        let begun = self.survey.drainer.drain(self.kube_client(), node, purpose, self.settings.healing.drain);
         if begun { Outcome::Begun } else { Outcome::Refused("another machine is being drained".to_owned()) }
     }
 
     fn is_drained(&self, name: &str) -> bool {
-        self.survey.is_drained(name)
+        self.survey.drainer.is_drained(name)
     }
 }
 

@@ -63,7 +63,7 @@ impl RealWorld {
             tombstone: facts.map_or_else(Known::default, |facts| facts.disk.tombstone.clone()),
             unproven_addresses: unproven_addresses.collect(),
             requests,
-            drains: self.survey.read_drains(now),
+            drains: self.survey.drainer.read_drains(now),
             survey: self.survey.read(now),
             instances: self.instances.read(now),
             vanished: self.pollers.get(now),

@@ -1,8 +1,10 @@
 //! The survey of node 1 runs against an API with three servers.
 
-use muster_core::control_loop::ClusterOps;
+use muster_core::control_loop::{ClusterOps, DrainFor};
+use muster_core::decide::Drains;
+use muster_core::decide::heal::LeaveRequest;
 use muster_core::decide::testing::{address, heal_of};
-use muster_core::types::labels::{ORDER, OUT_OF_SERVICE};
+use muster_core::types::labels::{CORDONED, DESTROYED, ORDER, OUT_OF_SERVICE};
 use muster_sys::edge::http::HttpResponse;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -186,8 +188,9 @@ fn count_rounds(machine: &Machine<Idle>) -> usize {
 }
 
 #[test]
-fn all_nodes_are_listed_each_minute_only_if_a_machine_may_be_gone() {
-    for (misses_machines, forgets_agents, lists) in [(false, false, 1), (true, false, 2), (false, true, 2)] {
+fn a_census_is_taken_each_minute_only_if_a_machine_may_be_gone() {
+    for (misses_machines, forgets_agents, censuses) in [(false, false, 1), (true, false, 2), (false, true, 2)]
+    {
         let machine = build_cluster();
         machine.call_engine(async |real, _| {
             start(
@@ -200,7 +203,8 @@ fn all_nodes_are_listed_each_minute_only_if_a_machine_may_be_gone() {
             );
             read_after(real, 70).await;
         });
-        assert_eq!(count_requests(&machine, "GET /api/v1/nodes?limit="), lists);
+        assert_eq!(count_requests(&machine, "GET /api/v1/nodes?limit=50"), 1, "the cache is filled once");
+        assert_eq!(count_requests(&machine, "GET /api/v1/nodes?limit=1"), censuses - 1);
     }
 }
 
@@ -238,12 +242,12 @@ async fn drain(real: &mut RealWorld, purpose: DrainFor) -> Drains {
     let node = ClusterOps::node(real, "node1").await.yes().cloned().unwrap();
     for begins in [true, false] {
         let surveyor = real.surveyor();
-        assert_eq!(real.survey.drain(surveyor, &node, purpose, Duration::from_secs(2)), begins);
+        assert_eq!(real.survey.drainer.drain(surveyor, &node, purpose, Duration::from_secs(2)), begins);
     }
-    assert_eq!(real.survey.read_drains(clock::now()).draining.as_deref(), Some("node1"));
+    assert_eq!(real.survey.drainer.read_drains(clock::now()).draining.as_deref(), Some("node1"));
 
     sleep(Duration::from_secs(20)).await;
-    real.survey.read_drains(clock::now())
+    real.survey.drainer.read_drains(clock::now())
 }
 
 #[test]
@@ -269,7 +273,7 @@ fn a_drain_is_held_only_by_what_its_purpose_must_respect() {
         heal_of(machine.scene()).requests.leave = leave;
 
         let drains = machine.call_engine(async |real, seen| {
-            real.survey.follow_leave(seen, &[]);
+            real.survey.drainer.follow_leave(seen, &[]);
             drain(real, purpose).await
         });
         let cause = drains.blocked.get("node1").map_or("", |held| held.cause.as_str());
@@ -285,7 +289,7 @@ fn a_machine_that_can_wait_repeats_its_drain_until_a_slow_pod_has_ended() {
     put_pod(&machine, "slow", true);
 
     machine.call_engine(async |real, _| {
-        real.survey.can_wait = true;
+        real.survey.drainer.can_wait = true;
         for earlier in 0..2 {
             let drains = drain(real, DrainFor::Leave).await;
             assert!(drains.drained.is_none() && drains.blocked["node1"].cause.contains("grace period"));
@@ -295,8 +299,8 @@ fn a_machine_that_can_wait_repeats_its_drain_until_a_slow_pod_has_ended() {
         machine.with_story(|_, outside| outside.api.remove(POD));
         assert!(drain(real, DrainFor::Leave).await.blocked.is_empty());
         for (name, is_drained) in [("node2", true), ("node1", false)] {
-            real.survey.forget_drain(name);
-            assert_eq!(real.survey.is_drained("node1"), is_drained);
+            real.survey.drainer.forget_drain(name);
+            assert_eq!(real.survey.drainer.is_drained("node1"), is_drained);
         }
     });
 }
