@@ -207,6 +207,16 @@ impl Gossip {
         *self.shared.transport.counters()
     }
 
+    /// The machines that have asked to join with a retired token in the last minute.
+    pub fn list_refused(&self) -> Vec<IpAddr> {
+        self.shared.transport.list_refused()
+    }
+
+    /// The members that have refused this machine's token.
+    pub fn list_refusers(&self) -> Vec<IpAddr> {
+        self.shared.transport.list_refusers()
+    }
+
     /// Addresses from which members have sent in the last half minute. Each has completed a handshake there.
     pub fn recent_senders(&self) -> BTreeSet<IpAddr> {
         self.shared.transport.recent_senders()

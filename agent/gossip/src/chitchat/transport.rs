@@ -258,6 +258,22 @@ impl TransportState {
         recent_senders
     }
 
+    /// The machines that this node has just refused for their retired token.
+    pub(crate) fn list_refused(&self) -> Vec<IpAddr> {
+        let mut refused = self.sealer().list_refused(self.now());
+        if let Some(worker_sealer) = self.worker_sealer() {
+            refused.extend(worker_sealer.list_refused(self.now()));
+        }
+        refused.sort_unstable();
+        refused.dedup();
+        refused
+    }
+
+    /// The members that have refused this node's token.
+    pub(crate) fn list_refusers(&self) -> Vec<IpAddr> {
+        lock(&self.refusals).keys().copied().collect()
+    }
+
     /// Exempts the next greeting to this address from the throttle.
     pub(crate) fn allow_greeting(&self, address: SocketAddr) {
         *self.throttle().requested_greetings.entry(address).or_default() += 1;

@@ -30,7 +30,7 @@ mod retired;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -140,6 +140,8 @@ pub struct Sealer {
     next_message: u32,
     challenges: RateLimit,
     refusals: RateLimit,
+    /// When each machine with a retired token last proved that it runs.
+    refused: BTreeMap<IpAddr, Instant>,
     /// Whether this node is no server, and knows of no live one. Its refusals say so.
     pub(crate) is_orphan: bool,
     probes: probe::Probes,
@@ -169,6 +171,7 @@ impl Sealer {
             next_message: 0,
             challenges: RateLimit::default(),
             refusals: RateLimit::default(),
+            refused: BTreeMap::new(),
             is_orphan: false,
             probes: probe::Probes::default(),
             mark: None,
@@ -342,12 +345,17 @@ impl Sealer {
         if !self.challenges.allow(now, from.ip(), is_expected) {
             return Opened::Dropped;
         }
+        let plain = self.build_challenge(now, from, received);
+        self.reply(from, plain, Opened::Challenged, out)
+    }
+
+    fn build_challenge(&self, now: Instant, from: SocketAddr, received: &Unsealed<'_>) -> Vec<u8> {
         let mut plain = vec![KIND_CHALLENGE | WITH_COOKIE];
         let (_, session_id) = &received.sender;
         plain.extend_from_slice(&self.cookie(ticks(now), session_id, from));
         plain.extend_from_slice(session_id);
         plain.extend_from_slice(&received.counter.to_be_bytes());
-        self.reply(from, plain, Opened::Challenged, out)
+        plain
     }
 
     /// Answers a challenge: resends the message that it names, with its cookie.

@@ -10,6 +10,12 @@
 //! The key of a retired token only decrypts greetings and encrypts refusals. The greeting is never delivered, so a
 //! thief of the old token can inject nothing. A refusal is accepted only under its receiver's current key, so the
 //! thief cannot forge one for a member. A refusal is never answered, and is no larger than a greeting.
+//!
+//! A message is also challenged, and its sender counts as "refused" only if it echoes the cookie. So a stranger who
+//! replays old datagrams cannot make the cluster report a machine.
+
+use std::net::IpAddr;
+use std::time::Duration;
 
 use muster_core::types::Instant;
 
@@ -17,6 +23,13 @@ use super::{
     Datagram, HEADER_LENGTH, KIND_FRAGMENT, KIND_PROBE, KIND_RETIRED, KIND_RETIRED_BY_ORPHAN, KIND_WHOLE,
     Opened, Sealer, SocketAddr, Unsealed, parse_plaintext, read_header, seal_under, unseal,
 };
+
+/// A refused machine is forgotten this long after its last message.
+const REFUSED_LIFETIME: Duration = Duration::from_secs(60);
+/// The most refused machines that are remembered. A few examples are enough for an operator.
+const MAX_REFUSED: usize = 8;
+/// A shorter datagram gets no challenge, so that both replies together are less than three times its size.
+const MIN_CHALLENGED_LENGTH: usize = 64;
 
 impl Sealer {
     /// Answers a greeting under a retired key. Each session (one run of a sender) derives its own key from that key.
@@ -47,14 +60,37 @@ impl Sealer {
         if !self.refusals.allow(now, from.ip(), is_sender_expected) {
             return Opened::Refused;
         }
-        let mut plain = vec![if self.is_orphan { KIND_RETIRED_BY_ORPHAN } else { KIND_RETIRED }];
-        plain.extend_from_slice(&peer_session);
-        if let Ok(own_counter) = self.advance_counter(&plain)
-            && let Ok(bytes) = seal_under((&key_id, &own_key), &self.session, own_counter, &mut plain)
-        {
-            out.push(Datagram { to: from, bytes });
+        let mut refusal = vec![if self.is_orphan { KIND_RETIRED_BY_ORPHAN } else { KIND_RETIRED }];
+        refusal.extend_from_slice(&peer_session);
+        let mut replies = vec![refusal];
+        if received.cookie.is_some_and(|cookie| self.is_valid_cookie(now, &peer_session, from, cookie)) {
+            self.remember_refused(now, from.ip().to_canonical());
+        } else if received.kind != KIND_PROBE && datagram.len() >= MIN_CHALLENGED_LENGTH {
+            replies.push(self.build_challenge(now, from, &received));
+        }
+
+        for mut plain in replies {
+            if let Ok(own_counter) = self.advance_counter(&plain)
+                && let Ok(bytes) = seal_under((&key_id, &own_key), &self.session, own_counter, &mut plain)
+            {
+                out.push(Datagram { to: from, bytes });
+            }
         }
         Opened::Refused
+    }
+
+    /// A full list takes no further address, so that those in it can last long enough to be reported.
+    fn remember_refused(&mut self, now: Instant, address: IpAddr) {
+        self.refused.retain(|_, at| now - *at < REFUSED_LIFETIME);
+        if self.refused.len() < MAX_REFUSED || self.refused.contains_key(&address) {
+            self.refused.insert(address, now);
+        }
+    }
+
+    /// The addresses from which a running machine has just used a retired token.
+    pub fn list_refused(&self, now: Instant) -> Vec<IpAddr> {
+        let recent = self.refused.iter().filter(|(_, at)| now - **at < REFUSED_LIFETIME);
+        recent.map(|(address, _)| *address).collect()
     }
 
     /// Accepts a refusal only for this node's current or previous session, and under the current key.
@@ -106,15 +142,47 @@ mod tests {
     fn an_old_token_hears_that_it_is_retired_and_nothing_else() {
         let (mut old, mut member) = (node(1, OLD, &[], &[]), node(2, NEW, &[], &[OLD]));
         let probe = old.probe(NOW, at(1).ip(), at(2)).unwrap().bytes;
-        for (greeting, by_orphan) in [(greeting(&mut old, at(2)), false), (probe, true)] {
+        for (greeting, by_orphan, replies) in [(greeting(&mut old, at(2)), false, 2), (probe, true, 1)] {
             member.is_orphan = by_orphan;
             let (opened, mut out) = open(&mut member, at(1), &greeting);
-            assert_eq!((opened, out.len(), out[0].to), (Opened::Refused, 1, at(1)));
+            assert_eq!((opened, out.len(), out[0].to), (Opened::Refused, replies, at(1)));
+            assert!(out.iter().map(|reply| reply.bytes.len()).sum::<usize>() < 3 * greeting.len());
             let refusal = out.remove(0).bytes;
             assert!(refusal.len() <= greeting.len(), "{} bytes", refusal.len());
             assert_eq!(open(&mut old, at(2), &refusal), (Opened::Retired { by_orphan }, vec![]));
         }
         assert_eq!(member.sessions() + old.sessions(), 0, "nobody has met");
+    }
+
+    /// The greeting that a machine sends again when the member has challenged it.
+    fn answer_challenge(old: &mut Sealer, from: SocketAddr, member: &mut Sealer) -> Vec<u8> {
+        let challenge = open(member, from, &greeting(old, at(2))).1.remove(1).bytes;
+        open(old, at(2), &challenge).1.remove(0).bytes
+    }
+
+    #[test]
+    fn a_running_machine_is_remembered_as_refused_but_a_replay_is_not() {
+        let (mut old, mut member) = (node(1, OLD, &[], &[]), node(2, NEW, &[], &[OLD]));
+        let answer = answer_challenge(&mut old, at(1), &mut member);
+        assert!(member.list_refused(NOW).is_empty());
+
+        open(&mut member, at(3), &answer);
+        assert_eq!(open(&mut member, at(1), &answer).0, Opened::Refused);
+        assert_eq!((member.list_refused(NOW), member.sessions()), (vec![at(1).ip()], 0));
+
+        let later = NOW + REFUSED_LIFETIME;
+        member.open(later, at(1), &answer, &mut Vec::new());
+        assert!(member.list_refused(later).is_empty());
+    }
+
+    #[test]
+    fn many_refused_machines_take_little_memory() {
+        let mut member = node(2, NEW, &[], &[OLD]);
+        for host in 10..40 {
+            let answer = answer_challenge(&mut node(host, OLD, &[], &[]), at(host), &mut member);
+            open(&mut member, at(host), &answer);
+        }
+        assert_eq!(member.refused.len(), MAX_REFUSED);
     }
 
     #[test]
