@@ -4,6 +4,7 @@
 //! SHA-256 in an Addon object. The failures of a round are logged in one line. They become Events, too, but
 //! Kubernetes's client drops most Events of an object after the first 25, so those may hold an outdated reason.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use muster_config::files::file_kinds::FileKind;
@@ -28,6 +29,8 @@ pub struct ManifestFile {
     /// The name of its Addon.
     pub add_on: String,
     pub checksum: String,
+    /// When it was last written or moved here, in seconds since 1970.
+    pub changed_unix: i64,
     path: PathBuf,
 }
 
@@ -43,11 +46,13 @@ pub fn list(paths: &Paths) -> anyhow::Result<Vec<ManifestFile>> {
                 directories.push((path, format!("{prefix}{name}/")));
             } else if is_applied_by_k3s(name, &names)
                 && let Some(content) = fs::read(&path)?
+                && let Some(metadata) = fs::known_metadata(&path).into_result()?
             {
                 found.push(ManifestFile {
                     name: format!("{prefix}{name}"),
                     add_on: name.split('.').next().unwrap_or_default().to_owned(),
                     checksum: hex::encode(digest(&SHA256, &content)),
+                    changed_unix: metadata.ctime(),
                     path,
                 });
             }

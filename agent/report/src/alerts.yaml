@@ -58,7 +58,8 @@ groups:
           description: muster health --all says what happened and what to do.
           runbook: docs/troubleshooting.md#the-clusters-health
       - alert: MusterFixTakesLong
-        expr: max by (cluster, rule) (muster_finding{fixed_by="muster"}) == 1
+        # A rolling change may take hours. Muster reports one that makes no progress.
+        expr: max by (cluster, rule) (muster_finding{fixed_by="muster", rule!~"operation-pending|settings-changing"}) == 1
         for: 1h
         labels:
           severity: warning

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::fmt::{Display, Write};
 
-use muster_core::status::findings::{self, FindingContext};
 use muster_core::status::{Status, StatusVitals};
 use muster_core::types::{Phase, Rule};
 
@@ -106,8 +105,7 @@ fn write_vitals(page: &mut MetricsText, vitals: &StatusVitals) {
 
 /// The findings of `muster health --all`, without those that need a request to other machines.
 fn write_findings(page: &mut MetricsText, status: &Status) {
-    let context = FindingContext { now_unix: status.written_unix, ..FindingContext::default() };
-    let found = findings::findings(status, &context);
+    let found = status.findings();
     let series: BTreeSet<(String, &str)> =
         found.iter().map(|finding| (rule_label(&finding.why.rule), finding.fixed_by.word())).collect();
     let help = "1 for each thing that is wrong with the cluster, and who fixes it.";

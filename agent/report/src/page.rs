@@ -14,6 +14,7 @@ use muster_core::gossip::Role;
 use muster_core::status::Status;
 use muster_core::status::findings::{Finding, FixedBy};
 use muster_core::status::headline::headline;
+use muster_core::status::health::Health;
 use muster_core::types::{Phase, format_duration, yes_or_no};
 use muster_sys::edge::clock::utc_minute;
 use ring::digest::{SHA256, digest};
@@ -38,40 +39,20 @@ pub fn policy() -> String {
     )
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum HealthLevel {
-    Healthy,
-    BeingFixed,
-    NeedsOperator,
-}
-
-impl HealthLevel {
-    fn of(status: &Status, findings: &[Finding], age: i64) -> Self {
-        let has_finding_for = |fixed_by| findings.iter().any(|finding| finding.fixed_by == fixed_by);
-        let is_stuck = age > HUNG_AFTER_SECONDS || status.phase == Phase::Parked;
-        if is_stuck || has_finding_for(FixedBy::You) {
-            Self::NeedsOperator
-        } else if status.phase != Phase::Serving || has_finding_for(FixedBy::Muster) {
-            Self::BeingFixed
-        } else {
-            Self::Healthy
-        }
-    }
-
-    /// The level's class in the style sheet, its sign, its label, and the URL-encoded colour of its icon.
-    fn appearance(self) -> (&'static str, &'static str, &'static str, &'static str) {
-        match self {
-            Self::Healthy => ("well", "✓", "Healthy", "%23226e49"),
-            Self::BeingFixed => ("coming", "…", "Muster is working on it", "%238a5a00"),
-            Self::NeedsOperator => ("unwell", "!", "Needs you", "%23b3322a"),
-        }
+/// The class in the style sheet, the sign, the label, and the URL-encoded colour of the icon.
+fn appearance(health: Health) -> (&'static str, &'static str, &'static str, &'static str) {
+    match health {
+        Health::Healthy => ("well", "✓", "Healthy", "%23226e49"),
+        Health::InProgress => ("coming", "…", "Muster is working on it", "%238a5a00"),
+        Health::NeedsOperator => ("unwell", "!", "Needs you", "%23b3322a"),
     }
 }
 
 /// Renders the page. `now` is Unix time in seconds, and the decisions are sorted with the newest last.
 pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64) -> String {
     let age = now.saturating_sub(status.written_unix);
-    let (class, sign, label, colour) = HealthLevel::of(status, findings, age).appearance();
+    let health = if age > HUNG_AFTER_SECONDS { Health::NeedsOperator } else { Health::of(findings) };
+    let (class, sign, label, colour) = appearance(health);
     let line = if age > HUNG_AFTER_SECONDS {
         let ago = format_duration(age.unsigned_abs());
         format!("Muster on {} is hung. This is its last status, from {ago} ago", status.node.name)

@@ -4,7 +4,7 @@
 use std::fmt::Write;
 
 use muster_core::gossip::Role;
-use muster_core::status::findings::{Finding, FindingContext, FixedBy, findings};
+use muster_core::status::findings::{Finding, FixedBy};
 use muster_core::status::headline::{describe_awaited_founders, headline};
 use muster_core::status::{AgentKind, Status, StatusPeer};
 use muster_core::types::{Phase, Rule, Why, brief, columns, format_duration, listed, server_url};
@@ -120,7 +120,11 @@ fn api_line(status: &Status, machines: &[StatusPeer]) -> Option<String> {
 
 /// The problems to show: the cluster's findings, plus this machine's own reasons where no finding says the same.
 fn problems(status: &Status) -> Vec<Finding> {
-    let mut found = findings(status, &FindingContext { now_unix: status.written_unix, ..Default::default() });
+    let mut found = status.findings();
+    // The queue has a line of its own.
+    if !status.queue.is_empty() {
+        found.retain(|finding| finding.why.rule != Rule::OperationPending);
+    }
     // The headline already names the missing founders.
     if describe_awaited_founders(status).is_some() {
         found.retain(|finding| Some(&finding.why) != status.why.first());
@@ -299,7 +303,7 @@ mod tests {
     }
 
     fn needs_person(status: &Status) -> bool {
-        findings(status, &FindingContext::default()).iter().any(|one| one.fixed_by == FixedBy::You)
+        status.findings().iter().any(|one| one.fixed_by == FixedBy::You)
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::fmt::Write;
 use muster_core::gossip::Role;
 use muster_core::status::findings::{self, FindingContext};
 use muster_core::status::headline::live_names;
+use muster_core::status::health::Health;
 use muster_core::status::{Status, StatusFloating, StatusPeer};
 use muster_core::types::{Phase, Rule, Why, brief, columns, format_duration, listed, yes_or_no};
 
@@ -204,8 +205,11 @@ fn format_reasons(status: &Status, own: &[&Why], silences: &[Why]) -> String {
     for why in own {
         let _ = writeln!(text, "  {}: {}", why.rule, why.detail);
         // The advice of `Serving` is "nothing to do", which would mislead next to a problem.
-        let misleads = why.rule == Rule::Serving && own.len() + others.len() > 1;
-        if !why.next.is_empty() && !misleads {
+        let is_serving = why.rule == Rule::Serving;
+        let is_alone = own.len() + others.len() == 1;
+        if is_serving && is_alone && status.health() != Health::Healthy {
+            let _ = writeln!(text, "      next: the cluster is not healthy. See: muster health --all");
+        } else if !why.next.is_empty() && (!is_serving || is_alone) {
             let _ = writeln!(text, "      next: {}", why.next);
         }
     }

@@ -256,6 +256,8 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::BalancerFileKept, LAN),
     (Rule::BalancerProgramFailed, LAN),
     (Rule::UnitOfAnotherVersion, FILES),
+    (Rule::JoinRefused, REPORT),
+    (Rule::CheckFailed, REPORT),
     (Rule::SeedsGone, REPORT),
     (Rule::K3sSourcesStale, REPORT),
     (Rule::ApiCertificateLarge, REPORT),

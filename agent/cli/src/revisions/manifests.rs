@@ -117,7 +117,12 @@ mod tests {
     #[test]
     fn only_a_lasting_rejection_of_its_own_manifest_fails_a_change() {
         let after = |name: &str, lasted| {
-            let rejection = Rejection { name: name.into(), reason: "no such namespace".into(), lasted };
+            let rejection = Rejection {
+                name: name.into(),
+                reason: "no such namespace".into(),
+                lasted,
+                pending_for: lasted,
+            };
             fails(Ok(vec![name.into()]), &[rejection], lasted)
         };
         assert_eq!(after(OWN, PATIENCE / 2), Some(false));

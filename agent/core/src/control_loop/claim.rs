@@ -7,7 +7,9 @@ use crate::decide::new_settings::{self, Verdict};
 use crate::decide::{
     Observed, Plan, adoption, change, damage, is_token_retired, permission_claim, release, requested_backup,
 };
-use crate::gossip::{Claim, Fitness, RestartClaim, Role, SharedFiles, TokenClaim, TrafficClaim, WantedRole};
+use crate::gossip::{
+    Claim, Fitness, RestartClaim, Role, SharedFiles, SharedFinding, TokenClaim, TrafficClaim, WantedRole,
+};
 use crate::identity::IdentityHashes;
 use crate::ledger::{Data, Record};
 use crate::order::Receipt;
@@ -25,6 +27,8 @@ pub struct OwnFacts {
     pub reserves_memory: bool,
     /// The keys of retired tokens, encrypted with the current token.
     pub past_tokens: Vec<String>,
+    /// The finding that the status of the previous tick has to share.
+    pub finding: Option<SharedFinding>,
 }
 
 /// Builds the claim, whose fields [`Claim`] explains. `record` must be the ledger as it is on disk.
@@ -126,6 +130,7 @@ fn build_core_claim(
         restores: if has_certificate { None } else { requested_backup(seen, record) },
         adoption: adoption::claim(seen, record),
         asks,
+        finding: extra.finding.map(Box::new),
         why: match asks {
             Some(request) => request.rule().into(),
             None => blocking_rule(plan),

@@ -320,6 +320,15 @@ pub struct Unusable {
     pub advice: String,
 }
 
+/// A problem that a machine has found, and tells the others about.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct SharedFinding {
+    pub rule: String,
+    /// Whether an operator must act. Otherwise Muster is at work.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_operator: bool,
+}
+
 /// Everything a node publishes about itself in one signed value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Claim {
@@ -472,6 +481,9 @@ pub struct Claim {
     /// For display: the rule of its first reason, or of its request; empty if nothing blocks.
     #[serde(default, skip_serializing_if = "str::is_empty")]
     pub why: Cow<'static, str>,
+    /// For display: its most serious finding that has lasted.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
+    pub finding: Option<Box<SharedFinding>>,
 }
 
 impl Claim {
@@ -516,6 +528,7 @@ impl Claim {
             removed: Vec::new(),
             identity_hashes: IdentityHashes::default(),
             asks: None,
+            finding: None,
             k3s_version: None,
             shares: None,
             muster_version: Some(env!("CARGO_PKG_VERSION").to_owned()),

@@ -14,8 +14,8 @@ mod view;
 
 pub use claim::{
     AgentsWait, Ask, BackupClaim, BackupData, Claim, Defragmentation, Departure, FailoverClaim, Fitness,
-    KeysClaim, NoVote, PodNetworkClaim, PodTestClaim, RestartClaim, TokenClaim, TrafficClaim, Unhealthy,
-    Unusable,
+    KeysClaim, NoVote, PodNetworkClaim, PodTestClaim, RestartClaim, SharedFinding, TokenClaim, TrafficClaim,
+    Unhealthy, Unusable,
 };
 pub use role::{Role, WantedRole, role_or_unknown};
 pub use service::ServiceSigns;

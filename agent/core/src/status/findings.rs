@@ -1,6 +1,7 @@
 //! Turns one machine's status into findings: the cluster's problems, each with its duration, its advice and who
 //! must fix it. A machine is "silent" if gossip cannot reach it.
 
+mod outcomes;
 mod vitals;
 
 use std::collections::BTreeMap;
@@ -9,11 +10,11 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::headline::{ClusterSummary, SilentMachine};
-use super::{Status, StatusBackup};
+use super::{Status, StatusBackup, StatusPeer};
 use crate::gossip::Role;
 use crate::order::leave::find_lasting_blocker;
 use crate::profile::{Blocks, row};
-use crate::types::{Phase, ResolvedBy, Rule, Severity, Why, brief, format_duration, listed};
+use crate::types::{Phase, QueueEntry, ResolvedBy, Rule, Severity, Why, brief, format_duration, listed};
 
 /// A backup is reported as late after this many intervals. After one missed interval, another server makes it.
 const LATE_BACKUP_INTERVALS: u32 = 3;
@@ -73,6 +74,30 @@ pub struct FindingContext {
 
 /// Lists everything that is wrong. Findings that need an operator come first.
 pub fn findings(status: &Status, context: &FindingContext) -> Vec<Finding> {
+    list_findings(status, context, status.peers.iter())
+}
+
+/// The findings that this machine may publish. A server speaks for the cluster, and for the workers, because those
+/// do not hear each other. Any other machine speaks only for itself, so that no finding can circle.
+pub(super) fn list_findings_to_share(status: &Status) -> Vec<Finding> {
+    if status.node.role == Role::Server {
+        let context = FindingContext { now_unix: status.written_unix, ..FindingContext::default() };
+        let workers = status.peers.iter().filter(|peer| peer.quiet && peer.role != Role::Server);
+        return list_findings(status, &context, workers);
+    }
+    let mut found = Vec::new();
+    add_own_findings(status, &mut found);
+    vitals::findings(status, status.written_unix, &mut found);
+    found.sort_by_key(|finding| finding.fixed_by);
+    found
+}
+
+/// `reporters` are the peers whose own findings count.
+fn list_findings<'a>(
+    status: &Status,
+    context: &FindingContext,
+    reporters: impl Iterator<Item = &'a StatusPeer>,
+) -> Vec<Finding> {
     let mut found = Vec::new();
     add_own_findings(status, &mut found);
     // A machine has no facts about a cluster that it does not belong to.
@@ -89,6 +114,9 @@ pub fn findings(status: &Status, context: &FindingContext) -> Vec<Finding> {
         }
         add_database_backup_finding(status, context, &mut found);
         add_backup_findings(status, context, &mut found);
+        outcomes::add_down_nodes(status, &mut found);
+        outcomes::add_operations(status, &mut found);
+        outcomes::add_shared_findings(status, reporters, &mut found);
     }
     found.sort_by_key(|finding| finding.fixed_by);
     found
@@ -134,11 +162,17 @@ fn who_fixes_host(status: &Status, why: &Why) -> FixedBy {
 /// Adds the findings about this machine. The first reason in `status.why` is the one that blocks the machine.
 /// `status.notes` and `status.host` hold warnings.
 fn add_own_findings(status: &Status, found: &mut Vec<Finding>) {
-    if status.phase != Phase::Serving
-        && let Some(why) = status.why.first()
-    {
+    if status.phase != Phase::Serving {
+        let unexplained = || {
+            Why::new(
+                Rule::MachineWaits,
+                format!("{} is {}", status.node.name, status.phase),
+                "see muster log -v",
+            )
+        };
+        let why = status.why.first().cloned().unwrap_or_else(unexplained);
         let seconds_in_phase = status.since_seconds.max(0.0) as u64;
-        found.push(finding(who_unblocks(status, why), Some(seconds_in_phase), why.clone()));
+        found.push(finding(who_unblocks(status, &why), Some(seconds_in_phase), why));
     }
     // Skip a parked machine's first reason, because it was just added as the operator's task.
     let already_added = if status.phase == Phase::Parked { 1 } else { 0 };
@@ -186,7 +220,7 @@ fn add_machine_findings(status: &Status, context: &FindingContext, found: &mut V
     for name in &cluster.not_ready {
         let detail = format!("Kubernetes says that {name} is not Ready");
         let next = format!("run muster why on {name}, and kubectl describe node {name}");
-        let fixed_by = if restarts_for_settings(status, name) { FixedBy::Muster } else { FixedBy::You };
+        let fixed_by = if restarts_by_plan(status, name) { FixedBy::Muster } else { FixedBy::You };
         found.push(finding(fixed_by, None, Why::new(Rule::NodeNotReady, detail, next).about(name)));
     }
     add_api_findings(context, found);
@@ -292,12 +326,13 @@ fn describe_reload(rule: Rule, (name, seconds): SilentMachine<'_>) -> Finding {
     finding(FixedBy::Muster, seconds, Why::new(rule, format!("{name} does not answer"), next).about(name))
 }
 
-/// Whether a rollout explains why k3s starts on a machine. A rollout that fails or stalls has its own finding.
-fn restarts_for_settings(status: &Status, name: &str) -> bool {
+/// Whether a planned operation explains why k3s starts on a machine. One that fails or stalls has its own finding.
+fn restarts_by_plan(status: &Status, name: &str) -> bool {
     let own = status.own_as_peer();
     let is_starting =
         status.peers.iter().chain([&own]).any(|peer| peer.name == name && peer.why == Rule::K3sStarting);
-    is_starting && is_rolling_out(status) && status.paused().is_none()
+    let is_planned = is_rolling_out(status) || status.queue.iter().any(QueueEntry::holds_lock);
+    is_starting && is_planned && status.paused().is_none()
 }
 
 /// The first reason for which this machine itself needs an operator.

@@ -49,6 +49,7 @@ impl Status {
             quiet: false,
             silent_seconds: None,
             why: blocking_reason.map(|why| why.rule.to_string()).unwrap_or_default(),
+            finding: None,
             zone: self.node.zone.clone(),
             pool: self.node.pool.clone(),
             k3s_version: non_empty(&self.k3s.version),

@@ -7,6 +7,8 @@
 pub mod console;
 pub mod findings;
 pub mod headline;
+pub mod health;
+mod lasting;
 mod machines;
 pub mod monitor;
 pub mod pause;
@@ -24,6 +26,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub use lasting::Lasting;
 pub use tick::{note_overdue_warnings, parked_status, status};
 pub use timeline::{PhaseTime, Timeline};
 pub use vitals::{
@@ -31,13 +34,14 @@ pub use vitals::{
     UpgradePlans,
 };
 
+use self::health::Checks;
 use self::pause::StatusPause;
 use crate::config::revisions::Change;
 use crate::decide::SourceSeen;
 use crate::decide::founding::annul::Objectors;
 use crate::decide::recover::RecoveryPreview;
 use crate::founding::Certificate;
-use crate::gossip::{GossipCounters, Role, role_or_unknown};
+use crate::gossip::{GossipCounters, Role, SharedFinding, role_or_unknown};
 use crate::types::receipt::Receipt;
 use crate::types::{
     AdoptionClaim, LogEnd, MusterProgress, Phase, QueueEntry, Recovery, Upgrade, Why, brief, or_default,
@@ -126,6 +130,9 @@ pub struct Status {
     pub timeline: Vec<PhaseTime>,
     #[serde(default, deserialize_with = "or_default")]
     pub gossip: GossipCounters,
+    /// The input of [`Lasting`], which reports a check that keeps failing.
+    #[serde(skip)]
+    pub checks: Checks,
 }
 
 impl Status {
@@ -377,6 +384,9 @@ pub struct StatusPeer {
     pub silent_seconds: Option<u64>,
     /// The rule that blocks it; empty when none does.
     pub why: String,
+    /// Its most serious finding that has lasted a minute.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
+    pub finding: Option<SharedFinding>,
     /// Its zone; empty where none is known.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Status;
-use super::findings::{Finding, FindingContext, FixedBy, findings};
+use super::findings::{Finding, FixedBy};
 use super::headline::headline;
 use crate::gossip::Role;
 use crate::types::{Instant, Rule, Why, brief};
@@ -65,9 +65,7 @@ impl FindingAges {
     }
 
     fn note_findings(&mut self, now: Instant, status: &Status) {
-        let context = FindingContext { now_unix: status.written_unix, ..FindingContext::default() };
-
-        for Finding { why, fixed_by, .. } in findings(status, &context) {
+        for Finding { why, fixed_by, .. } in status.findings() {
             // An unreachable monitor is not worth reporting: if the report arrives, the problem is over.
             if fixed_by == FixedBy::You && why.rule != Rule::MonitorNotReached {
                 let subject = (why.rule.to_string(), why.machine.clone());

@@ -16,7 +16,7 @@ use crate::decide::founding::annul;
 use crate::decide::heal::Reach;
 use crate::decide::recover::preview_recovery;
 use crate::decide::{Observed, Plan, UnitSeen, Waits, precedence};
-use crate::gossip::{Claim, GossipCounters, Peer, Role, WantedRole};
+use crate::gossip::{Claim, GossipCounters, Peer, Role, SharedFinding, WantedRole};
 use crate::ledger::{Data, Record};
 use crate::types::{Known, Pause, Phase, Why, brief};
 
@@ -107,6 +107,10 @@ fn describe_peer(seen: &Observed, record: &Record, peer: &Peer) -> StatusPeer {
         balances: claim.balances,
         agent: classify_agent(claim),
         why: claim.why.to_string(),
+        finding: claim
+            .finding
+            .as_deref()
+            .map(|shared| SharedFinding { rule: brief(&shared.rule), ..*shared }),
         zone: claim.zone.clone(),
         pool: claim.pool.clone(),
         k3s_version: claim.k3s_version.clone(),
@@ -237,6 +241,7 @@ pub fn parked_status(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64
         discovery: Vec::new(),
         timeline: Vec::new(),
         gossip: GossipCounters::default(),
+        checks: BTreeMap::new(),
     }
 }
 

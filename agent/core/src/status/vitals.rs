@@ -25,6 +25,9 @@ pub struct StatusVitals {
     /// The Nodes that Kubernetes does not list as Ready, as a server sees them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub not_ready: Vec<String>,
+    /// For how many seconds each of them has not been Ready, except those that are being deleted or were given up.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub down_seconds: BTreeMap<String, u64>,
     /// How often this machine was repaired in the last week.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repairs: Option<usize>,

@@ -132,6 +132,11 @@ impl Rule {
         }
     }
 
+    /// Whether the table rates the rule. `[Remark]` there declares that it is harmless, however long it lasts.
+    pub fn has_explicit_severity(self) -> bool {
+        self.explicit_severity().is_some()
+    }
+
     /// The action that an operator must take: the last of several columns. `None` if no operator is needed.
     pub fn advice(self) -> Option<&'static str> {
         match self.texts() {

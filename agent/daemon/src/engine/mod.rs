@@ -212,6 +212,7 @@ impl World for RealWorld {
             reserves_memory: role == Role::Server
                 && memory_reserve::is_on(&self.k3s.paths) == Known::Yes(true),
             past_tokens: self.peers.old_tokens.sealed_keys(role),
+            finding: self.reporter.lasting.shared(),
         }
     }
 

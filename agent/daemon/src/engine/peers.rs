@@ -1,5 +1,6 @@
 //! This machine's contact with the others: finding them, hearing them, and answering them.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use muster_core::founding::HashedParameters;
@@ -30,6 +31,15 @@ pub(super) struct Peers {
 }
 
 impl Peers {
+    /// Greets the members that refuse this machine's token, so that the cluster can report it. A network scan sends
+    /// only probes, which do not prove that their sender runs.
+    pub(super) fn greet_refusers(&self, port: u16) {
+        const MOST_GREETED: usize = 12;
+        for address in self.gossip.list_refusers().into_iter().take(MOST_GREETED) {
+            self.gossip.meet(SocketAddr::new(address, port));
+        }
+    }
+
     /// Publishes the claim under the next counter, if its content has changed. Also updates `GET /ready`.
     pub(super) fn publish(&mut self, mut claim: Claim) {
         let last = self.claim.as_ref().filter(|last| last.generation == claim.generation);

@@ -8,6 +8,7 @@
 //! | instances | `heal/instances.rs` | with a cloud, while machines are unreachable | 5 s to 2 min | |
 //! | vanished pollers | `heal/pollers.rs` | on a server that Ready machines poll | 3 s | |
 //! | vitals | `report/vitals.rs` | on a server whose k3s runs | 30 s | |
+//! | the Nodes that are down | `report/nodes.rs` | on a server whose k3s runs | 30 s; 5 s while one is down | 120 s |
 //! | ports | `host/probes.rs` | after the host was prepared | see there | |
 //! | hazards of the host | `host/probes.rs` | on a member | 10 min; 60 s while it has one | |
 //! | clock, disk | `host/probes.rs` | after the machine was measured | up to 10 min | |
@@ -40,7 +41,7 @@
 //! | removed machines | `removals.rs` | on a server | 5 s | 20 s |
 //! | workers' Nodes | `token/nodes.rs` | on a server with workers, or after a rotation | 30 s, and 0.2 s for each Node | |
 //! | the user's Gateway API | `k3s_upgrade/gateway_api.rs` | on a server that has staged the upgrade to v1.37 | 10 s | |
-//! | k3s's manifests | `manifests/mod.rs` | on a server | 30 s; 15 s while one is not applied | |
+//! | k3s's manifests | `manifests/mod.rs` | on a server | 30 s; 15 s while one is not applied | 120 s |
 //! | the pods' addresses | `stranded_pods.rs` | while k3s is Ready | 10 s | |
 //!
 //! The engine's jobs: preparing the host (`host/mod.rs`), a drain (`heal/survey.rs`), a check of the local k3s

@@ -10,6 +10,7 @@ use muster_k3s::service::permit;
 use super::RealWorld;
 use super::heal::pollers::PollerSensor;
 use super::heal::survey::SurveyInput;
+use super::report::nodes::NodeSensor;
 use super::report::vitals::VitalsSensor;
 use crate::engine::requests;
 
@@ -75,6 +76,7 @@ impl RealWorld {
             turn_wanted: wants_turn(seen),
         };
         self.health.vitals.run_if(tasks::reads_vitals(seen), || VitalsSensor(surveyor.clone().into()));
+        self.health.nodes.run_if(tasks::reads_vitals(seen), || NodeSensor(surveyor.clone().into()));
         let view = &self.peers.view;
         let has_pollers =
             seen.record.is_member_server() && ReadyPoller::list(&view.borrow()).next().is_some();
@@ -91,6 +93,9 @@ impl RealWorld {
         self.backups.update_search(seen, &self.settings);
         self.update_trial(seen);
         self.k3s.check_files(seen.now, &seen.record);
+        if seen.record.certificate.is_none() {
+            self.peers.greet_refusers(self.settings.gossip_port);
+        }
         self.update_settings_check(seen);
         self.update_neighbour_check(seen);
         self.k3s.follow_suppliers(seen, &self.settings);

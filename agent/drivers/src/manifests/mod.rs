@@ -8,8 +8,7 @@ use std::time::Duration;
 use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
 use muster_core::feature::View;
-use muster_core::types::Known;
-use muster_policies::manifests::{Manifests, NoStep, Rejection};
+use muster_policies::manifests::{Manifests, NoStep};
 use muster_sys::edge::systemd::Init;
 
 pub use self::survey::Survey;
@@ -29,21 +28,24 @@ struct ManifestSensor {
 }
 
 impl Sensor for ManifestSensor {
-    type Reading = Vec<Rejection>;
+    type Reading = Manifests;
+    /// So that a check that hangs does not count as working.
+    const MAX_AGE: Duration = Duration::from_secs(120);
 
-    async fn read(&mut self, output: &Output<Vec<Rejection>>) -> Duration {
-        let Known::Yes(api) = self.reader.kube() else { return INTERVAL };
-        // After a failure the last reading stays, because nothing says that the manifests were applied.
-        match self.survey.update(&api, &*self.init, &self.reader.paths).await {
-            Ok(pending) => {
-                output.publish(self.survey.list_rejections());
-                if pending.is_empty() { INTERVAL } else { INTERVAL_WHILE_PENDING }
-            }
-            Err(cause) => {
-                tracing::debug!("k3s's manifests were not checked: {cause:#}");
-                INTERVAL
-            }
-        }
+    async fn read(&mut self, output: &Output<Manifests>) -> Duration {
+        let pending = self.list_pending().await;
+        let is_any_pending = pending.as_ref().is_ok_and(|names| !names.is_empty());
+        // After a failure the last rejections stay, because nothing says that the manifests were applied.
+        let check = pending.map(drop).map_err(|cause| format!("{cause:#}"));
+        output.publish(Manifests { rejections: self.survey.list_rejections(), check: Some(check) });
+        if is_any_pending { INTERVAL_WHILE_PENDING } else { INTERVAL }
+    }
+}
+
+impl ManifestSensor {
+    async fn list_pending(&mut self) -> anyhow::Result<Vec<String>> {
+        let api = self.reader.kube().required("this server has no admin certificate yet")?;
+        self.survey.update(&api, &*self.init, &self.reader.paths).await
     }
 }
 
@@ -59,7 +61,7 @@ impl Driver for ManifestDriver {
     }
 
     async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> Manifests {
-        Manifests { rejections: self.probe.get(tick.now) }
+        self.probe.get(tick.now)
     }
 
     /// The Node need not be Ready, because the rejected manifest may be that of the network plugin.

@@ -3,6 +3,7 @@
 use muster_core::k3s::facts::digest_of;
 use muster_core::ledger::Record;
 use muster_core::status::Status;
+use muster_core::status::health::Subject;
 use muster_core::types::Rule;
 use muster_sys::edge::clock;
 use serde_json::json;
@@ -19,10 +20,12 @@ struct World {
     /// Whether k3s tries again. Otherwise its log has one old failure.
     repeats: bool,
     is_reported: bool,
+    is_shown_as_waiting: bool,
+    check: Option<Result<(), String>>,
 }
 
 fn rejecting(reason: &'static str) -> World {
-    World { reason, repeats: true, is_reported: false }
+    World { reason, repeats: true, is_reported: false, is_shown_as_waiting: false, check: None }
 }
 
 impl Story for World {
@@ -49,6 +52,8 @@ impl Story for World {
     fn read_status(&mut self, status: &Status) {
         let mut findings = status.notes.iter().filter(|why| why.rule == Rule::ManifestRejected);
         self.is_reported = findings.any(|why| why.detail.contains(self.reason));
+        self.is_shown_as_waiting = status.notes.iter().any(|why| why.rule == Rule::ManifestWaits);
+        self.check = status.checks.get(&Subject::Manifests).cloned();
     }
 
     fn is_at_goal(&self, _: &Outside) -> bool {
@@ -78,6 +83,27 @@ fn a_missing_crd_is_reported_after_ten_minutes_and_until_k3s_applies_the_manifes
     let applied = json!({ "spec": { "checksum": digest_of("new") } });
     machine.with_story(|_, outside| outside.api.put(ADD_ON, applied));
     machine.run_until("it is over", |machine| !machine.is_at_goal());
+}
+
+#[test]
+fn a_missing_crd_is_shown_as_a_wait_within_a_minute() {
+    let mut machine = Machine::new(rejecting(NO_CRD));
+    let mut seconds = 0;
+    machine.run_until("it is shown", |machine| {
+        seconds += TICK.as_secs();
+        machine.with_story(|world, _| world.is_shown_as_waiting)
+    });
+    assert!(seconds <= 60 && !machine.is_at_goal(), "{seconds}");
+}
+
+#[test]
+fn a_check_that_fails_gives_its_cause_to_the_status() {
+    let mut machine = Machine::new(rejecting(INVALID));
+    let check = |machine: &Machine<World>| machine.with_story(|world, _| world.check.clone());
+    machine.run_until("it has worked", |machine| check(machine) == Some(Ok(())));
+
+    machine.with_story(|_, outside| outside.api.put(ADD_ON, json!({ "metadata": { "labels": "no map" } })));
+    machine.run_until("it has failed", |machine| matches!(check(machine), Some(Err(_))));
 }
 
 #[test]

@@ -8,6 +8,7 @@ use muster_core::types::Instant;
 use muster_k3s::Paths;
 use muster_k3s::manifests::{self, ManifestFile};
 use muster_kube::KubeReader;
+use muster_kube::manifests::ManifestState;
 use muster_policies::manifests::Rejection;
 use muster_sys::edge::clock;
 use muster_sys::edge::systemd::Init;
@@ -22,6 +23,7 @@ struct Streak {
     reason: String,
     first_at: Instant,
     latest_at: Instant,
+    pending_for: Duration,
 }
 
 #[derive(Default)]
@@ -41,10 +43,10 @@ impl Survey {
     ) -> anyhow::Result<Vec<String>> {
         let paths = paths.clone();
         let mut files = tokio::task::spawn_blocking(move || manifests::list(&paths)).await??;
-        if !files.is_empty() {
-            let applied = api.read_applied_checksums().await?;
-            files.retain(|file| applied.get(&file.add_on) != Some(&file.checksum));
-        }
+        let add_ons = if files.is_empty() { BTreeMap::new() } else { api.read_manifest_states().await? };
+        files.retain(|file| {
+            add_ons.get(&file.add_on).and_then(|add_on| add_on.checksum.as_ref()) != Some(&file.checksum)
+        });
         if files.is_empty() {
             *self = Self::default();
             return Ok(Vec::new());
@@ -60,19 +62,29 @@ impl Survey {
         match (manifests::find_failed_round(&log), &self.last_round) {
             // A round that was logged before the first reading may be about an earlier content.
             (round, None) => self.last_round = Some(round.unwrap_or_default().to_owned()),
-            (Some(round), Some(last)) if round != last => self.record_round(round, &files, now),
+            (Some(round), Some(last)) if round != last => self.record_round(round, &files, &add_ons),
             _ => {}
         }
         Ok(files.into_iter().map(|file| file.name).collect())
     }
 
-    fn record_round(&mut self, round: &str, files: &[ManifestFile], now: Instant) {
+    fn record_round(
+        &mut self,
+        round: &str,
+        files: &[ManifestFile],
+        add_ons: &BTreeMap<String, ManifestState>,
+    ) {
+        let now = clock::now();
         self.last_round = Some(round.to_owned());
         let earlier = std::mem::take(&mut self.streaks);
         for file in files {
             let Some(reason) = file.find_reason(round) else { continue };
             let first_at = earlier.get(&file.name).map_or(now, |streak| streak.first_at);
-            let streak = Streak { checksum: file.checksum.clone(), reason, first_at, latest_at: now };
+            let first_tried_unix = add_ons.get(&file.add_on).and_then(|add_on| add_on.created_unix);
+            let pending_for = measure_wait(file.changed_unix, first_tried_unix, clock::wall_seconds());
+            let pending_for = pending_for.min(clock::since_boot());
+            let streak =
+                Streak { checksum: file.checksum.clone(), reason, first_at, latest_at: now, pending_for };
             self.streaks.insert(file.name.clone(), streak);
         }
     }
@@ -82,7 +94,29 @@ impl Survey {
             name: name.clone(),
             reason: streak.reason.clone(),
             lasted: streak.latest_at - streak.first_at,
+            pending_for: streak.pending_for,
         };
         self.streaks.iter().map(describe).collect()
+    }
+}
+
+/// How long k3s has had a file's present content. The file alone does not tell, because it may be older than the
+/// cluster. k3s creates the Addon before its first attempt.
+fn measure_wait(changed_unix: i64, first_tried_unix: Option<i64>, now_unix: i64) -> Duration {
+    let seconds = first_tried_unix.map_or(0, |tried| now_unix.saturating_sub(tried.max(changed_unix)));
+    Duration::from_secs(seconds.try_into().unwrap_or(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_manifest_waits_since_it_was_both_written_and_tried() {
+        for (changed, tried, seconds) in
+            [(100, Some(400), 600), (900, Some(400), 100), (100, None, 0), (2_000, Some(400), 0)]
+        {
+            assert_eq!(measure_wait(changed, tried, 1_000).as_secs(), seconds);
+        }
     }
 }

@@ -31,6 +31,7 @@ use muster_core::feature::{Condition, Feature, Objection, Saved, Situation, View
 use muster_core::footprint::Write;
 use muster_core::gossip::{Ask, Claim, Departure, Role};
 use muster_core::status::Status;
+use muster_core::status::health::Subject;
 use muster_core::types::labels::EXPENDABLE;
 use muster_core::types::{Instance, Known, Phase, Rule, Why};
 pub use step::VolumeStep;
@@ -63,6 +64,9 @@ impl Feature for LocalVolumes {
 
     fn show(seen: View<'_, Self>, status: &mut Status) {
         status.host.extend(list_warnings(seen));
+        if seen.own.list.is_some() {
+            status.checks.insert(Subject::Volumes, Ok(()));
+        }
     }
 
     /// Reports the claims of each node, and the instances whose termination would let a claim be replaced.

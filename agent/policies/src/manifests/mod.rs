@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use muster_core::feature::{Declaration, Feature, Step, View};
 use muster_core::status::Status;
+use muster_core::status::health::Subject;
 use muster_core::types::{Rule, Why};
 
 /// How long a manifest may wait for what it needs. A Helm chart may have to download its images first.
@@ -15,6 +16,8 @@ const SECOND_ROUND: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Manifests {
     pub rejections: Vec<Rejection>,
+    /// Whether the latest check has worked, or why not. `None` before the first one.
+    pub check: Option<Result<(), String>>,
 }
 
 /// A manifest that k3s has rejected in every round since its content last changed.
@@ -26,12 +29,26 @@ pub struct Rejection {
     pub reason: String,
     /// The time between the first and the latest of these rounds.
     pub lasted: Duration,
+    /// How long k3s has had this content, as far as that is known. Unlike `lasted`, it survives a restart of Muster.
+    pub pending_for: Duration,
 }
 
 impl Rejection {
     /// Whether no further round is expected to succeed.
     pub fn is_lasting(&self) -> bool {
-        self.lasted >= if is_fault_of_file(&self.reason) { SECOND_ROUND } else { PATIENCE }
+        self.lasted.max(self.pending_for) >= PATIENCE
+            || (self.is_repeated() && is_fault_of_file(&self.reason))
+    }
+
+    /// A single rejection is usual while k3s starts, because it installs its own CRDs at the same time.
+    fn is_repeated(&self) -> bool {
+        self.lasted >= SECOND_ROUND
+    }
+
+    fn describe_wait(&self) -> Why {
+        let detail = format!("k3s cannot apply {} yet: {}", self.name, self.reason);
+        let next = "k3s tries again for up to 10 minutes, because another manifest may install what it needs";
+        Why::new(Rule::ManifestWaits, detail, next)
     }
 
     pub fn describe(&self) -> Why {
@@ -75,8 +92,12 @@ impl Feature for Manifests {
 
     fn show(seen: View<'_, Self>, status: &mut Status) {
         const MOST_REPORTED: usize = 7;
-        let lasting = seen.own.rejections.iter().filter(|rejection| rejection.is_lasting());
-        status.notes.extend(lasting.take(MOST_REPORTED).map(Rejection::describe));
+        let (lasting, others): (Vec<&Rejection>, Vec<_>) =
+            seen.own.rejections.iter().partition(|rejection| rejection.is_lasting());
+        let waits =
+            others.into_iter().filter(|rejection| rejection.is_repeated()).map(Rejection::describe_wait);
+        status.notes.extend(lasting.into_iter().map(Rejection::describe).chain(waits).take(MOST_REPORTED));
+        status.checks.extend(seen.own.check.clone().map(|check| (Subject::Manifests, check)));
     }
 }
 
@@ -86,7 +107,8 @@ mod tests {
 
     fn lasts(reason: &str, seconds: u64) -> bool {
         let lasted = Duration::from_secs(seconds);
-        Rejection { name: "manifests/a.yaml".into(), reason: reason.into(), lasted }.is_lasting()
+        Rejection { name: "manifests/a.yaml".into(), reason: reason.into(), lasted, pending_for: lasted }
+            .is_lasting()
     }
 
     #[test]

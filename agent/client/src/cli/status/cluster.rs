@@ -11,6 +11,7 @@ use std::time::Duration;
 use muster_core::gossip::Role;
 use muster_core::status::findings::{Finding, FindingContext, FixedBy, findings};
 use muster_core::status::headline::headline;
+use muster_core::status::health::Health;
 use muster_core::status::{Status, StatusPeer};
 use muster_core::types::format_duration;
 use muster_sys::edge::clock;
@@ -78,7 +79,7 @@ pub fn cluster(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
             Some(warning) => paragraph!("{warning}\n"),
             None => paragraph!("{}", headline(&status)),
         }
-        print!("{}", crate::cli::terminal::screen::fit_to_terminal(&render_findings(&found)));
+        print!("{}", crate::cli::terminal::screen::fit_to_terminal(&render_findings(&found, code)));
         print!("{}", status::describe_reporter(ctx, &status));
     }
 
@@ -93,16 +94,15 @@ pub fn cluster(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
 
 /// The exit code for the most serious finding.
 fn choose_exit_code(found: &[Finding]) -> u8 {
-    match found.iter().map(|finding| finding.fixed_by).min() {
-        None | Some(FixedBy::Nobody) => DONE,
-        Some(FixedBy::Muster) => WAITING,
-        Some(FixedBy::You) => PARKED,
+    match Health::of(found) {
+        Health::Healthy => DONE,
+        Health::InProgress => WAITING,
+        Health::NeedsOperator => PARKED,
     }
 }
 
-fn render_findings(found: &[Finding]) -> String {
-    let is_healthy = choose_exit_code(found) == DONE;
-    let mut text = if is_healthy { "Nothing is wrong.\n".to_owned() } else { String::new() };
+fn render_findings(found: &[Finding], exit_code: u8) -> String {
+    let mut text = if exit_code == DONE { "Nothing is wrong.\n".to_owned() } else { String::new() };
     for Finding { why, since_seconds, fixed_by } in found {
         let since = since_seconds.filter(|seconds| *seconds > 0);
         let since = since.map_or_else(String::new, |seconds| format!(" (for {})", format_duration(seconds)));

@@ -13,8 +13,8 @@ pub mod metrics;
 use std::time::Duration;
 
 use console::Term;
-use muster_core::status::findings::{FindingContext, FixedBy, findings};
 use muster_core::status::headline::headline;
+use muster_core::status::health::Health;
 use muster_core::status::{Status, StatusPeer};
 use muster_core::types::{Phase, Why, format_duration};
 use muster_report::{history, status_table, summary, why_text};
@@ -77,9 +77,7 @@ fn read_selected_status(ctx: &Invocation, machine: Option<&QueriedMachine>) -> a
 }
 
 fn needs_operator(status: &Status) -> bool {
-    let found =
-        findings(status, &FindingContext { now_unix: status.written_unix, ..FindingContext::default() });
-    is_status_stale(status) || found.iter().any(|finding| finding.fixed_by == FixedBy::You)
+    is_status_stale(status) || status.health() == Health::NeedsOperator
 }
 
 pub fn status(ctx: &Invocation, args: StatusArgs) -> anyhow::Result<u8> {

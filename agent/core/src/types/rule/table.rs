@@ -181,7 +181,7 @@ rules! {
             "this machine loads k3s's images from an air-gap archive, and no source has the archive of the next release"
             | "tries all sources again. No server starts that release meanwhile"
             | "put the archive next to the release's binary, and list it in the checksum file there";
-        K3sImagesOld "k3s-images-old" Either:
+        K3sImagesOld "k3s-images-old" Either [Remark]:
             "the cluster was upgraded, this machine's air-gap image archive is for an older or unknown release, and no source has the new archive"
             | "joins anyway, and tries all sources again every 10 minutes"
             | "put the archive next to the release's binary. If this machine's archive is the right one, add the release to its file name";
@@ -241,6 +241,10 @@ rules! {
             "all servers have a newer k3s in their image, or a newer value in their configuration files, but the cluster's own release or settings override it"
             | "keeps what the cluster has"
             | "run the command that `muster why` shows. Or put the cluster's value into the file, or its release into `k3s.version`";
+        ManifestWaits "manifest-waits" Muster(Rollout) [Progress]:
+            "k3s has rejected [a manifest](configuration.md#rejected-manifests) that may only lack a CRD, a namespace or a webhook so far"
+            | "waits for up to 10 minutes, while k3s tries again every 15 s"
+            | "";
         ManifestRejected "manifest-rejected" Person:
             "k3s keeps rejecting [a manifest](configuration.md#rejected-manifests) of this server, so some of its objects are missing or outdated"
             | "nothing: k3s tries again every 15 s"
@@ -690,7 +694,7 @@ rules! {
             | "keeps the machine healthy"
             | "";
         Serving "serving" Muster(Unlimited):
-            "nothing is wrong"
+            "this machine is a working member. `muster health --all` judges the whole cluster"
             | ""
             | "";
     }
@@ -839,7 +843,7 @@ rules! {
             "the new Muster exited, or was not ready within three minutes"
             | "rolls back to the old binary, and upgrades no other machine"
             | "find the cause: `journalctl -u muster`. Then `muster upgrade muster FILE` on a server";
-        MusterUpgradeSkipped "muster-upgrade-skipped" Either:
+        MusterUpgradeSkipped "muster-upgrade-skipped" Either [Remark]:
             "Muster's binary here belongs to a package or a read-only image, or the upgrade has no binary for this CPU architecture"
             | "leaves the binary as it is"
             | "upgrade Muster on this machine the way you installed it, for example with the package manager or a new image";
@@ -876,7 +880,7 @@ rules! {
             | "after 60 s uses another server; pods keep running"
             | "nothing";
         NoProgress "no-progress" Person:
-            "a step that should finish by itself has timed out (after 10 minutes for most steps, or 6 hours for downloads and rolling changes), or the machine has moved its data aside three times without becoming Ready"
+            "a step or an obstacle has lasted too long (10 minutes for most, an hour for a planned operation without progress, or 6 hours for downloads and rolling changes), or the machine has moved its data aside three times without becoming Ready"
             | "keeps trying; between attempts to join it pauses for up to 10 minutes"
             | "fix the cause that `muster why` quotes. `muster log -v` and `journalctl -u k3s` have more";
         K3sStopped "k3s-stopped" Person:
@@ -911,7 +915,7 @@ rules! {
             "this server has been unhealthy for `healing.grace-s`, and its etcd member is not part of the quorum"
             | "keeps its data and its etcd membership until a spare can replace it"
             | "check the disk, and TCP 2379 and 2380 between the servers. Only if those work: `muster reset`";
-        TaintWeakened "taint-weakened" Either:
+        TaintWeakened "taint-weakened" Either [Remark]:
             "a configured taint would evict pods from this machine, or leave them with no node to run on"
             | "gives the taint a [weaker effect](node-pools.md#taints-and-running-pods), and applies the configured effect once that is safe"
             | "drain the node, or give the pods a toleration";
@@ -1029,7 +1033,7 @@ rules! {
             | "";
     }
     "Adoption" STEPS {
-        AdoptionWatching "adoption-watching" Either:
+        AdoptionWatching "adoption-watching" Either [Remark]:
             "another tool installed k3s here, or on the server in the message, and Muster has not taken it over"
             | "makes backups and reports. It heals nothing, and new machines wait"
             | "invite every machine, then run `muster adopt --take-over` on a server";
@@ -1071,7 +1075,7 @@ rules! {
             "a file in `config.yaml.d` sets a key that Muster manages"
             | "keeps running, and may refuse to start k3s"
             | "remove the key from that file";
-        K3sConfigIgnored "k3s-config-ignored" Either:
+        K3sConfigIgnored "k3s-config-ignored" Either [Remark]:
             "your own `config.yaml` for k3s has a key that Muster manages ([configuration](install.md#what-k3ss-own-documentation-names))"
             | "ignores the key"
             | "remove it from `/etc/rancher/k3s/config.user.yaml`, or use the setting that `muster why` shows";
@@ -1115,7 +1119,7 @@ rules! {
             "another tool, such as k3s's install script, has installed a k3s service on this member. It is either for the other role (server or agent), or it has replaced Muster's service and has flags of its own"
             | "leaves a service of the other role alone and ignores it; writes its own service again and keeps a copy of the other"
             | "run the command that `muster why` shows. To upgrade k3s: `muster upgrade k3s`";
-        K3sVariableIgnored "k3s-variable-ignored" Either:
+        K3sVariableIgnored "k3s-variable-ignored" Either [Remark]:
             "`/etc/default/k3s`, or another file that k3s's unit reads, sets a variable that Muster manages"
             | "ignores it"
             | "remove the line";
@@ -1165,7 +1169,7 @@ rules! {
             "this server was recovered, and others still run the old cluster: there are two clusters"
             | "keeps serving, and changes nothing"
             | "choose one. `muster why` shows the command for each";
-        ClusterKept "cluster-kept" Either:
+        ClusterKept "cluster-kept" Either [Remark]:
             "an operator has chosen to keep this cluster instead of the recovered one"
             | "ignores that recovery"
             | "run `muster fold --into NODE` on the machines of the other cluster, where NODE is a server of this one";
@@ -1437,9 +1441,21 @@ rules! {
             | "keeps its Node, because the machine may still write to them"
             | "start it. Only if it is destroyed: `muster recover --destroyed NAME --yes` on a server";
         NodeNotReady "node-not-ready" Either:
-            "a machine answers, and Kubernetes reports that it is not Ready"
+            "Kubernetes reports that a Node is not Ready: at once if its machine answers, and otherwise after 2 minutes"
             | "restarts k3s where that helps"
-            | "run `muster why` on that machine, and `kubectl describe node NAME`";
+            | "start that machine, or run `muster why` there, and `kubectl describe node NAME`. Only if it is destroyed: `muster recover --destroyed NAME --yes` on a server";
+        OperationPending "operation-pending" Muster(Rollout) [Progress]:
+            "a reboot, an upgrade, a settings change or a rotation has not finished"
+            | "takes one machine at a time, and reports `no-progress` after an hour without a change"
+            | "";
+        JoinRefused "join-refused" Person:
+            "a machine has kept asking to join with a retired token for 2 minutes"
+            | "refuses it, and forgets it a minute after its last attempt"
+            | "[give it the current token](secrets.md#if-a-machine-reports-token-retired), and update the user-data or image that it comes from. If it must not join, switch it off or block its address";
+        CheckFailed "check-failed" Either [Alert]:
+            "for 2 minutes, Muster has been unable to read the Nodes, the volumes or the state of the manifests, or to write to the disk of k3s's data"
+            | "keeps trying, and does not call the cluster healthy meanwhile"
+            | "fix the cause that the message quotes";
         ApiNotReady "api-not-ready" Muster:
             "a server's API takes no requests: k3s is starting or stopping"
             | "sends connections to the other servers"

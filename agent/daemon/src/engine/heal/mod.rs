@@ -78,6 +78,7 @@ impl RealWorld {
         let endpoints = self.k3s.facts().and_then(|facts| facts.endpoints.yes());
         let members = endpoints.and_then(|endpoints| endpoints.members.yes()).map_or(&[][..], Vec::as_slice);
         let mut vitals = self.health.vitals.get(now).status(now, members);
+        self.health.nodes.get(now).show(&mut vitals);
         if let Some(etcd) = &mut vitals.etcd {
             etcd.write_limit_seconds = Some(self.settings.host.limits.max_fsync_ms as f64 / 1_000.0);
         }

@@ -153,6 +153,11 @@ impl RuntimeRepair {
 }
 
 impl K3s {
+    /// Whether the disk of k3s's data answers, and has room.
+    pub(crate) fn check_disk(&self, now: Instant) -> Result<(), String> {
+        self.write_test.get(now).check(now)
+    }
+
     /// Runs the check while this machine's k3s should work. A healthy start reads only small files.
     pub fn check_files(&mut self, now: Instant, record: &Record) {
         // Until a late disk is mounted, the test would judge the file system below it.
@@ -256,7 +261,7 @@ impl K3s {
             etcd_bytes: damage::etcd_bytes(&self.paths),
             copied_bytes: if is_starting { damage::measure_copies(&self.paths) } else { 0 },
             is_healing_off: self.is_healing_off,
-            is_read_only: self.write_test.get(now),
+            is_read_only: self.write_test.get(now).is_refused,
             ..found
         }
     }

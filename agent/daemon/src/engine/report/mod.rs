@@ -5,6 +5,7 @@ pub(super) mod decisions;
 pub mod events;
 pub mod metrics;
 mod monitor;
+pub(super) mod nodes;
 pub(super) mod out_of_memory;
 pub(super) mod page;
 mod publisher;

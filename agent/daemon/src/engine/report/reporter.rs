@@ -15,7 +15,8 @@ use muster_core::decide::{Observed, Waits, issue_receipts};
 use muster_core::gossip::Role;
 use muster_core::ledger::{Data, Record};
 use muster_core::order::Receipt;
-use muster_core::status::{self, Discarded, Status, Timeline};
+use muster_core::status::health::Subject;
+use muster_core::status::{self, Discarded, Lasting, Status, Timeline};
 use muster_core::types::{Instant, Phase, Rule, Why, lock};
 use muster_report::discarded::{self, DiscardedDir};
 use muster_report::file::{status_path, write_status};
@@ -66,6 +67,7 @@ pub(crate) struct Reporter {
     pub(crate) warnings: Vec<Why>,
     /// How long each note and warning has lasted, so that overdue ones are escalated.
     waits: Waits,
+    pub(crate) lasting: Lasting,
     pub(crate) receipts: Vec<Receipt>,
 }
 
@@ -326,6 +328,10 @@ impl RealWorld {
         status.vitals.repairs = Some(seen.k3s.damage.times_repaired).filter(|times| *times > 0);
         status.host.splice(0..0, self.reporter.warnings.iter().cloned());
         status::note_overdue_warnings(&mut status, &mut self.reporter.waits, seen, &self.settings);
+
+        status.checks.insert(Subject::Disk, self.k3s.check_disk(now));
+        status.checks.extend(self.health.check_nodes(now).map(|check| (Subject::Nodes, check)));
+        self.reporter.lasting.update(now, &mut status, &self.peers.gossip.list_refused());
         status
     }
 }
@@ -348,6 +354,7 @@ fn hash_urgent_parts(status: &Status) -> u64 {
         let state = (&peer.id, peer.role, peer.phase, peer.voter, peer.ready, peer.live, &peer.why);
         let _ = write!(digest, "{state:?}");
         peer.receipts.hash(&mut digest.0);
+        peer.finding.hash(&mut digest.0);
     }
     status.receipts.hash(&mut digest.0);
     status.removed.hash(&mut digest.0);

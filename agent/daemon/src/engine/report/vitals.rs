@@ -26,8 +26,6 @@ pub(crate) struct VitalsSeen {
     metrics: VecDeque<EtcdMetrics>,
     /// The essential workloads that lack pods, and since when.
     lacking: BTreeMap<UnreadyWorkload, Instant>,
-    /// The names of the Nodes that are not Ready.
-    not_ready: Vec<String>,
     api_certificate_bytes: Option<u64>,
     /// Who manages the Plans of system-upgrade-controller, if the cluster has any.
     upgrade_plans: Option<UpgradePlans>,
@@ -117,7 +115,6 @@ impl VitalsSeen {
             .filter(|(_, seconds)| *seconds >= 2 * CHECK_INTERVAL.as_secs());
         StatusVitals {
             etcd: self.etcd_status(members),
-            not_ready: self.not_ready.clone(),
             upgrade_plans: self.upgrade_plans,
             lacking: lacking.collect(),
             idle: idle.collect(),
@@ -159,11 +156,6 @@ impl Sensor for VitalsSensor {
                 seen.record_lease_renewal(now, component, renewed);
             }
         });
-        if let Some(api) = kube.yes() {
-            let nodes = api.watched_nodes_as_written().await.unwrap_or_default();
-            let not_ready = nodes.iter().filter(|node| !node.is_ready()).map(|node| node.name.clone());
-            output.amend(|seen| seen.not_ready = not_ready.collect());
-        }
         if let Known::Yes(api) = &kube
             && let Ok(plans) = api.find_upgrade_plans().await
         {
@@ -244,7 +236,7 @@ mod tests {
     etcd_server_quota_backend_bytes 100\netcd_cluster_version{cluster_version=\"3.6\"} 1\n";
 
     #[test]
-    fn the_status_has_etcd_the_workloads_and_the_nodes_that_are_not_ready() {
+    fn the_status_has_etcd_and_the_workloads() {
         let machine = Machine::new(Idle(|_, request| match request.uri().path() {
             "/metrics" => Some(reply(200, METRICS)),
             "/v3/maintenance/status" => Some(reply(200, json!({ "header": {}, "leader": "1" }))),
@@ -254,7 +246,6 @@ mod tests {
             let lacking = json!({ "status": { "unavailableReplicas": 1 } });
             outside.api.put("/apis/apps/v1/namespaces/kube-system/deployments/coredns", lacking);
             outside.api.put("/apis/upgrade.cattle.io/v1/namespaces/system-upgrade/plans/servers", json!({}));
-            outside.api.put("/api/v1/nodes/node4", json!({}));
             outside.write(outside.paths.data_dir.join("server/tls/dynamic-cert.json"), "12345");
         });
         machine.call_engine(async |real, seen| {
@@ -282,7 +273,6 @@ mod tests {
                     cause: None,
                     seconds: 31,
                 }],
-                not_ready: vec!["node4".into()],
                 api_certificate_bytes: Some(5),
                 upgrade_plans: Some(UpgradePlans::Other),
                 ..StatusVitals::default()
@@ -290,10 +280,6 @@ mod tests {
             assert_eq!((real.vitals(now), real.health.etcd_version(now)), (expected, Some(6)));
             assert!(real.read_restarts(now, &seen.record).is_etcd_leader);
         });
-        let lists = machine.with_story(|_, outside| {
-            outside.requests.iter().filter(|call| call.starts_with("GET /api/v1/nodes?")).count()
-        });
-        assert_eq!(lists, 2);
     }
 
     #[test]
