@@ -1,6 +1,7 @@
 //! Agents broken on purpose: each must be caught, or the checks prove nothing.
 
 use crate::history::Kind;
+use crate::polling::Operation;
 
 /// What is broken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -115,6 +116,14 @@ pub enum Control {
     NoReceipts,
     /// Overlaps: a machine says that it has left as soon as it begins to leave.
     EarlyReceipt,
+    /// Workers: the servers read no worker's Node, and know workers only from their polls.
+    WorkersFromMemory,
+    /// Workers: the silence of a worker rolls a change back.
+    SilenceUndoes,
+    /// Workers: a machine that does not come back from its reboot keeps the lock, and raises no alarm.
+    RebootNeverOverdue,
+    /// Workers: health is judged from gossip alone, without the Nodes.
+    NodesOverlooked,
 }
 
 impl Control {
@@ -196,6 +205,12 @@ impl Control {
             Control::HastyRestart | Control::NoAdmission | Control::NoReceipts | Control::EarlyReceipt
         ) {
             Kind::Overlapping
+        } else if matches!(self, Control::WorkersFromMemory | Control::NodesOverlooked) {
+            Kind::Polling(Operation::Rotation)
+        } else if self == Control::SilenceUndoes {
+            Kind::Polling(Operation::Rollout)
+        } else if self == Control::RebootNeverOverdue {
+            Kind::Polling(Operation::Reboot)
         } else {
             Kind::Founding
         }

@@ -36,14 +36,8 @@ pub fn has_crash_points(step: &FeatureStep) -> bool {
 }
 
 impl One<'_> {
-    pub fn perform_for_feature(
-        &mut self,
-        step: &FeatureStep,
-        #[cfg_attr(not(test), expect(unused_variables, reason = "only tests play revisions"))]
-        seen: &Observed,
-    ) -> Outcome {
+    pub fn perform_for_feature(&mut self, step: &FeatureStep, seen: &Observed) -> Outcome {
         let number = self.number;
-        #[cfg(test)]
         if step.get::<muster_policies::revisions::RevisionStep>().is_some() {
             self.keep_revisions(seen);
             return Outcome::AlreadySo;

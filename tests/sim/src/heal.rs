@@ -132,7 +132,6 @@ impl One<'_> {
             self.world.observe_settings(number, seen);
         }
         self.world.observe_workers(number, seen);
-        #[cfg(test)]
         self.world.observe_revisions(number, seen);
     }
 

@@ -40,6 +40,8 @@ pub enum Kind {
     Adopting,
     /// Two procedures at once.
     Overlapping,
+    /// A planned operation, while workers poll, vanish and return.
+    Polling(crate::polling::Operation),
 }
 
 /// The parameters of a history.
@@ -140,6 +142,7 @@ pub fn run(script: Script) -> History {
         Kind::Losses => return crate::losses::run(script),
         Kind::Upgrading => return crate::release::run(script),
         Kind::Overlapping => return crate::overlap::run(script),
+        Kind::Polling(operation) => return crate::polling::run(script, operation),
         Kind::Adopting => return crate::adoption::run(script),
     }
     let mut dice = Dice::new(script.seed.wrapping_mul(0x5851_f42d_4c95_7f2d));

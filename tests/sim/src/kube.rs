@@ -14,7 +14,7 @@ use crate::machine::{Data, Machine, address};
 use crate::world::World;
 
 /// A Node's condition becomes unknown when its kubelet has not reported for this long.
-const KUBELET_TIMEOUT: Duration = Duration::from_secs(40);
+pub const KUBELET_TIMEOUT: Duration = Duration::from_secs(40);
 
 const STUCK_DELETION_TIME: Duration = Duration::from_secs(600);
 

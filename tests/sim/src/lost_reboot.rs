@@ -33,8 +33,7 @@ impl World {
         };
         until(self, TURN_TIMEOUT, keep_off, |world| !world.machines[index].up && has_order(world))?;
 
-        self.say(number, || "does not come back from its reboot".to_owned());
-        self.lost_reboot = Some(LostReboot { number, overdue_at: self.now + PATIENCE });
+        self.expect_lost_reboot(number, PATIENCE);
         until(self, PATIENCE + Duration::from_secs(30), keep_off, |_| false);
 
         for other in (1..=self.machines.len() as u8).filter(|other| *other != number) {
@@ -43,6 +42,11 @@ impl World {
         until(self, Duration::from_secs(60), keep_off, |_| false);
         self.lost_reboot = None;
         Some(())
+    }
+
+    pub fn expect_lost_reboot(&mut self, number: u8, patience: Duration) {
+        self.say(number, || "does not come back from its reboot".to_owned());
+        self.lost_reboot = Some(LostReboot { number, overdue_at: self.now + patience });
     }
 
     /// Once the reboot is overdue, a server that reads the Nodes must raise an alarm and have a free lock.

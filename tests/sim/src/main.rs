@@ -27,6 +27,7 @@ mod gossip;
 mod hand_over;
 mod heal;
 mod healing;
+mod health;
 mod history;
 mod k3s;
 mod kube;
@@ -50,7 +51,6 @@ mod removal;
 mod repair_orders;
 mod report;
 mod restore_orders;
-#[cfg(test)]
 mod revisions;
 mod routine;
 mod run;
@@ -150,6 +150,10 @@ struct Cli {
     /// Histories of adoptions instead: another tool's cluster is taken over while machines fail.
     #[arg(long, conflicts_with_all = ["healing", "recovery", "upgrading"])]
     adopting: bool,
+    /// Histories of this operation instead, while workers poll, vanish and return.
+    #[arg(long, value_enum, value_name = "OPERATION",
+          conflicts_with_all = ["healing", "recovery", "losses", "upgrading", "adopting", "overlapping", "restoring"])]
+    polling: Option<polling::Operation>,
     /// Histories of two procedures at once instead: so many passes over all pairs, each with another fact unknown.
     #[arg(long, value_name = "PASSES", num_args = 0..=1, default_missing_value = "1",
           conflicts_with_all = ["histories", "healing", "recovery", "upgrading", "adopting", "restoring"])]
@@ -200,6 +204,9 @@ struct Cli {
 
 impl Cli {
     fn kind(&self) -> Kind {
+        if let Some(operation) = self.polling {
+            return Kind::Polling(operation);
+        }
         match self.control.kind() {
             _ if self.recovery => Kind::Recovery,
             _ if self.losses => Kind::Losses,
@@ -287,7 +294,9 @@ fn controls(cli: &Cli, threads: usize) -> ExitCode {
         Kind::Founding | Kind::Restoring | Kind::Losses => !cli.healing && !cli.recovery,
         Kind::Healing => !cli.recovery,
         Kind::Recovery => !cli.healing,
-        Kind::Upgrading | Kind::Adopting | Kind::Overlapping => !cli.healing && !cli.recovery,
+        Kind::Upgrading | Kind::Adopting | Kind::Overlapping | Kind::Polling(_) => {
+            !cli.healing && !cli.recovery
+        }
     };
     let mut all = true;
     println!("{:<20} {:>10} {:>7} {:>6}  first", "broken on purpose", "histories", "caught", "stuck");

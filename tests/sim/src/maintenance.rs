@@ -30,8 +30,8 @@ pub struct Maintenance {
     pub is_worker: bool,
     pub passwords: crate::passwords::Passwords,
     pub settings: crate::settings::SettingsFiles,
-    #[cfg(test)]
     pub revisions: Option<crate::revisions::Files>,
+    pub health: crate::health::HealthWatch,
     pub tokens: crate::token::Tokens,
     pub program: crate::self_upgrade::Program,
     pub pause: Option<muster_core::types::Pause>,
@@ -51,6 +51,9 @@ impl World {
         let servers = self.settings[usize::from(number) - 1].servers;
         let reboots = seen.features.get_mut::<Reboots>();
         reboots.grace = self.settings[usize::from(number) - 1].healing.grace;
+        if self.control == Control::RebootNeverOverdue {
+            reboots.grace = Duration::MAX;
+        }
         reboots.now_unix = self.now.since_origin().as_secs() as i64;
         let hasty = self.control == Control::KeysNotLoaded;
         let machine = self.machine(number);

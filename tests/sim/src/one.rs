@@ -336,7 +336,8 @@ impl Door for One<'_> {
     fn own_facts(&mut self, _role: Role) -> OwnFacts {
         let k3s_version = self.world.releases.as_mut().map(|releases| releases.said(self.number));
         let receipts = self.world.issued_receipts(self.number);
-        OwnFacts { k3s_version, receipts, ..OwnFacts::default() }
+        let finding = self.world.machine(self.number).maintenance.health.lasting.shared();
+        OwnFacts { k3s_version, receipts, finding, ..OwnFacts::default() }
     }
 
     async fn publish(&mut self, mut claim: Claim) {
@@ -493,6 +494,7 @@ impl Door for One<'_> {
         self.world.check_repair_receipt(self.number, seen, report);
         self.world.check_receipts(self.number, seen, report);
         self.world.check_lost_reboot(self.number, seen, &report.plan.why);
+        self.world.check_health(self.number, seen, report);
     }
 
     async fn wait(&mut self, _timeout: Duration) {}

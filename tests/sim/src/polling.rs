@@ -1,6 +1,8 @@
 //! Workers, which poll the servers instead of gossiping, at the pace of the agent's poller. A server knows a worker's
 //! claim only from that worker, forgets it when Muster restarts, and counts it as live for as long as it announced.
 
+mod history;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,6 +14,8 @@ use muster_core::types::{Instant, Known, NodeId, Phase};
 use muster_policies::token::Token;
 use muster_policies::token::workers::{AgentNode, Marking, list_recipients};
 
+pub use self::history::{Operation, run};
+use crate::control::Control;
 use crate::features::view_of;
 use crate::kube::Node;
 use crate::machine::address;
@@ -21,15 +25,6 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 const SHORTEST_ANNOUNCED: Duration = Duration::from_secs(10);
 const GRACE: Duration = Duration::from_secs(15);
-
-/// How the servers know workers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KnownFrom {
-    Nodes,
-    /// A deliberate defect: the servers read no worker's Node.
-    #[cfg(test)]
-    MemoryAlone,
-}
 
 /// What one run of Muster remembers about polls.
 #[derive(Debug, Default)]
@@ -167,10 +162,14 @@ impl World {
 
     /// Adds the tokens to the readings, and on a server what the Nodes say about workers.
     pub fn observe_workers(&self, number: u8, seen: &mut Readings) {
-        let Some(known_from) = self.workers else { return };
+        if !self.has_workers {
+            return;
+        }
         let token = seen.features.get_mut::<Token>();
         token.tokens = Some(self.observe_token(number));
-        let Some(cluster) = self.api(number).filter(|_| known_from == KnownFrom::Nodes) else { return };
+        let Some(cluster) = self.api(number).filter(|_| self.control != Control::WorkersFromMemory) else {
+            return;
+        };
 
         let agents = self.etcds[cluster].kube.nodes.iter().filter(|(_, node)| node.member.is_none());
         token.nodes = Some(Arc::new(agents.map(|(name, node)| (name.clone(), describe(node))).collect()));
@@ -183,7 +182,7 @@ impl World {
 
     /// Updates a server's offer of the worker token, and checks that it takes no dead worker for Ready.
     pub fn serve_workers(&mut self, number: u8, seen: &Observed) {
-        if self.workers.is_none() {
+        if !self.has_workers {
             return;
         }
         self.machine(number).ears.polls.recipients = list_recipients(view_of(seen));

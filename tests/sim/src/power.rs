@@ -67,7 +67,7 @@ impl World {
         machine.next = now;
         machine.crash_in = None;
         machine.maintenance.settings.restart_agent();
-        #[cfg(test)]
+        machine.maintenance.health = Default::default();
         machine.maintenance.load_revision();
         if self.plays_tokens() {
             self.load_token(number);

@@ -60,9 +60,12 @@ fn crash_points(cli: &Cli) -> Points {
         kind @ (Kind::Founding | Kind::Restoring) => crash::enumerate(kind, foundings, cli.seed),
         Kind::Healing if scenes > 0 => crash::enumerate_healing(scenes, cli.seed),
         Kind::Recovery => crash::enumerate_recovery(scenes, cli.seed),
-        Kind::Healing | Kind::Losses | Kind::Upgrading | Kind::Adopting | Kind::Overlapping => {
-            Points::default()
-        }
+        Kind::Healing
+        | Kind::Losses
+        | Kind::Upgrading
+        | Kind::Adopting
+        | Kind::Overlapping
+        | Kind::Polling(_) => Points::default(),
     }
 }
 

@@ -1,28 +1,24 @@
-//! A change of the cluster's settings, with a crash before and after each of its writes in turn.
+//! A change of the cluster's settings: each machine's files, and the command that follows the change.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::config::revisions::{Progress, Revision, Revisions, Stage};
 use muster_core::decide::shared_settings::members;
 use muster_core::decide::{Observed, Readings, Report};
-use muster_core::gossip::{Role, WantedRole};
+use muster_core::gossip::Role;
 use muster_core::order::{Cause, Receipt, State};
 use muster_core::types::Instant;
 use muster_policies::revisions::receipt::{self, Overview, Snapshot};
 use muster_policies::revisions::{Applied, ClusterSettings, RevisionKeeper, RevisionStore, rollout};
 
-use crate::dice::Dice;
-use crate::healing::{FORMATION_TIMEOUT, one, until};
-use crate::history::Script;
+use crate::control::Control;
 use crate::machine::{Crash, Machine};
 use crate::maintenance::Maintenance;
 use crate::one::One;
-use crate::release::Releases;
-use crate::scene::Heals;
 use crate::settings::Edits;
 use crate::world::World;
 
-const MACHINES: u8 = 4;
 /// How long a receipt may stay the same without naming a blocker. A trial of k3s takes up to five minutes.
 const STEP_LIMIT: Duration = Duration::from_secs(420);
 
@@ -109,6 +105,8 @@ impl Maintenance {
 
 impl One<'_> {
     pub fn keep_revisions(&mut self, seen: &Observed) {
+        let broken = (self.world.control == Control::SilenceUndoes).then(|| take_all_for_voters(seen));
+        let seen = broken.as_ref().unwrap_or(seen);
         let Some(own) = &self.world.machines[usize::from(self.number) - 1].maintenance.revisions else {
             return;
         };
@@ -131,6 +129,14 @@ impl One<'_> {
             self.crashed = true;
         }
     }
+}
+
+/// A deliberate defect: the silence of any machine fails a change, as that of a server does.
+fn take_all_for_voters(seen: &Observed) -> Observed {
+    let mut seen = seen.clone();
+    let claims = seen.peers.peers.values().map(|peer| &peer.claim);
+    Arc::make_mut(&mut seen.record).voters.extend(claims.map(|claim| (claim.name.clone(), claim.address)));
+    seen
 }
 
 fn build_overview(seen: &Observed, keeper: &RevisionKeeper) -> Overview {
@@ -181,7 +187,13 @@ impl World {
         proposal
     }
 
-    pub fn submit_revision(&mut self, server: u8, copy: Revisions) {
+    /// Begins the change that this server has proposed.
+    pub fn begin_proposed_revision(&mut self, server: u8) {
+        let proposal = self.revisions(server).disk.stored.clone().expect("it has saved its proposal");
+        self.submit_revision(server, proposal.begin(Vec::new(), 0));
+    }
+
+    fn submit_revision(&mut self, server: u8, copy: Revisions) {
         let command = Command { submitted: copy.clone(), receipt: None, changed_at: self.now };
         self.revisions(server).command = Some(command);
         self.revisions(server).request = Some(copy);
@@ -213,113 +225,31 @@ impl World {
         }
         let names_blocker =
             receipt.state.blocker().is_some_and(|blocker| blocker.cause != Cause::Undelivered);
-        assert!(names_blocker || now <= command.changed_at + STEP_LIMIT, "it stands still: {receipt:?}");
-
+        let stands_still = !names_blocker && now > command.changed_at + STEP_LIMIT;
         let wanted = command.submitted.after.number;
+        if stands_still {
+            self.broken(|| format!("the command stands still: {receipt:?}"));
+        }
+
         // A worker that was off fetches the change when it returns.
         let mut members = self.machines.iter().filter(|machine| !machine.maintenance.is_worker);
         let all_have_it = members.all(|machine| files(machine).disk.placed == wanted);
-        assert!(all_have_it || receipt.state != State::Done, "it is done too early: {receipt:?}");
+        if !all_have_it && receipt.state == State::Done {
+            self.broken(|| format!("the change is done too early: {receipt:?}"));
+        }
     }
 
-    fn wait_for_receipt(&mut self, server: u8, what: &str) -> State {
-        until(self, STEP_LIMIT, World::come_back, |world: &World| world.find_final_state(server).is_some());
-        self.find_final_state(server).unwrap_or_else(|| panic!("{what}: no final receipt")).clone()
-    }
-
-    /// Waits until every machine has applied a copy at this stage, or fails the test.
-    pub fn wait_for_stage(&mut self, number: u64, stage: Stage, what: &str) {
+    /// Whether every machine has applied a copy at this stage, and the cluster is whole.
+    pub fn have_all_applied(&self, number: u64, stage: Stage) -> bool {
         let has_it = |machine: &Machine| {
             let claim = &files(machine).keeper.claim;
             machine.agent
                 && claim.progress == Progress::Applied
                 && claim.stamp.as_ref().is_some_and(|stamp| stamp.number == number && stamp.stage == stage)
         };
-        let is_there = |world: &World| world.machines.iter().all(has_it) && world.is_whole();
-        let took = until(self, Duration::from_secs(1_500), World::come_back, is_there);
-        let all: Vec<_> = self.machines.iter().map(|one| (files(one), &one.why)).collect();
-        assert!(
-            took.is_some() && self.violation.is_none(),
-            "{what}: {stage:?}: {:?}: {all:#?}",
-            self.violation
-        );
+        self.machines.iter().all(has_it) && self.is_whole()
     }
 }
 
-/// Plays one change, and returns the number of moments at which each machine could have crashed.
-fn play(key: &str, crash: Option<(u8, usize, Crash)>) -> Vec<usize> {
-    let (script, mut dice, what) = (Script::of(1), Dice::new(1), format!("{key}, {crash:?}"));
-    let mut group: Vec<_> = (0..MACHINES).map(|at| one(usize::from(at), 3, script, &mut dice)).collect();
-    for settings in &mut group {
-        (settings.role, settings.floating_address) = (WantedRole::Auto, None);
-    }
-    let mut world = World::new(script.seed, group, script.control, script.tell);
-    world.hand_out_keys();
-    (world.heals, world.releases, world.prompt) =
-        (Some(Heals::default()), Some(Releases::without_flaw()), None);
-    for number in 1..=MACHINES {
-        world.machine(number).maintenance.revisions = Some(Files::default());
-        world.revisions(number).disk.crashes_at =
-            crash.filter(|(on, ..)| *on == number).map(|(_, at, crash)| (at, crash));
-        world.start(number);
-    }
-    let has_way_back = |one: &Machine| one.maintenance.settings.has_good_ones();
-    let is_formed = |world: &World| world.is_whole() && world.machines.iter().all(has_way_back);
-    until(&mut world, FORMATION_TIMEOUT, |_| {}, is_formed).unwrap();
-
-    let server = world.voters()[0];
-    let proposal = world.propose_revision(server, key);
-    world.wait_for_stage(1, Stage::Proposed, &what);
-    world.submit_revision(server, proposal.begin(Vec::new(), 0));
-    let is_good = key == "good";
-    world.wait_for_stage(1, if is_good { Stage::Done } else { Stage::Undone }, &what);
-    assert_eq!(world.wait_for_receipt(server, &what) == State::Done, is_good, "{what}");
-    for machine in &world.machines {
-        let has = (machine.maintenance.settings.started, files(machine).disk.placed);
-        assert_eq!(
-            has,
-            (Edits { good: is_good.into(), bad: false }, is_good.into()),
-            "{what}: {}",
-            machine.name
-        );
-    }
-
-    let mut points: Vec<usize> = world.machines.iter().map(|machine| files(machine).disk.points).collect();
-    let has_crashed = crash.is_some_and(|(on, at, _)| at <= points[usize::from(on) - 1]);
-    if is_good && !has_crashed {
-        let done = world.revisions(server).disk.stored.clone().unwrap();
-        world.submit_revision(server, done.undo("a server", 0, Vec::new(), 0).unwrap());
-        world.wait_for_stage(2, Stage::Done, &what);
-        assert_eq!(world.wait_for_receipt(server, &what), State::Done, "{what}");
-        for machine in &world.machines {
-            assert_eq!(
-                machine.maintenance.settings.started.good, 0,
-                "{what}: {} lacks the undo",
-                machine.name
-            );
-        }
-        // For the other machines, an undo has the same writes as a change.
-        points[usize::from(server) - 1] = world.revisions(server).disk.points;
-    }
-    points
-}
-
-fn crashes_at_every_step(key: &str) {
-    for (number, points) in (1..).zip(play(key, None)) {
-        assert!(points >= 12, "{points}");
-        // The moment after one write differs from the moment before the next only in memory.
-        for (at, crash) in (1..=points).zip([Crash::Agent, Crash::Power].into_iter().cycle()) {
-            play(key, Some((number, at, crash)));
-        }
-    }
-}
-
-#[test]
-fn a_good_change_and_its_undo_reach_every_machine_whatever_crashes() {
-    crashes_at_every_step("good");
-}
-
-#[test]
-fn a_bad_change_goes_back_on_every_machine_whatever_crashes() {
-    crashes_at_every_step("bad");
-}
+#[cfg(test)]
+mod tests;

@@ -1,6 +1,7 @@
 //! For each kind of history: the seeds that a run plays first, and the coverage that it must reach.
 
 use crate::history::Kind;
+use crate::polling::Operation;
 
 pub struct Suite {
     /// The name of these histories in the report.
@@ -49,6 +50,18 @@ impl Suite {
                     744_008_289_193,
                     750_884_698_132,
                 ],
+                ..UPGRADING
+            },
+            Kind::Polling(Operation::Rotation) => {
+                Self { name: "rotations", command: "cargo sim --polling rotation", ..UPGRADING }
+            }
+            Kind::Polling(Operation::Rollout) => {
+                Self { name: "rollouts", command: "cargo sim --polling rollout", ..UPGRADING }
+            }
+            Kind::Polling(Operation::Reboot) => Self {
+                name: "rolling reboots",
+                command: "cargo sim --polling reboot",
+                rules: &["rebooting", "reboot-overdue"],
                 ..UPGRADING
             },
             Kind::Adopting => {

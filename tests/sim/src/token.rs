@@ -45,7 +45,7 @@ impl Tokens {
 impl World {
     /// Whether the machines of this history may have different tokens.
     pub fn plays_tokens(&self) -> bool {
-        self.overlap.is_some() || self.workers.is_some()
+        self.overlap.is_some() || self.has_workers
     }
 
     fn tokens(&self, number: u8) -> &Tokens {

@@ -85,8 +85,10 @@ pub struct World {
     pub releases: Option<crate::release::Releases>,
     /// The state for two procedures at once.
     pub overlap: Option<crate::overlap::Overlap>,
-    /// How the servers know workers; `None` in histories without any.
-    pub workers: Option<crate::polling::KnownFrom>,
+    /// Whether some machines poll instead of gossiping.
+    pub has_workers: bool,
+    /// Whether only planned steps have happened so far, so that any alarm is false.
+    pub is_undisturbed: bool,
     pub lost_reboot: Option<crate::lost_reboot::LostReboot>,
     /// A store with a backup of a lost cluster.
     pub store: Option<crate::store::Store>,
@@ -134,7 +136,8 @@ impl World {
             recovers: None,
             releases: None,
             overlap: None,
-            workers: None,
+            has_workers: false,
+            is_undisturbed: false,
             lost_reboot: None,
             store: None,
             cloud: None,
@@ -380,7 +383,7 @@ impl World {
         }
         self.check_invariants();
         // In an overlap, each procedure has its own operator. Workers must manage without one.
-        if self.overlap.is_none() && self.workers.is_none() {
+        if self.overlap.is_none() && !self.has_workers {
             self.obey(number);
         }
     }

@@ -19,6 +19,9 @@ const DIVIDED: &[&str] = &[
     "--upgrading --histories 300",
     "--adopting --histories 100",
     "--overlapping 2",
+    "--polling rotation --histories 1000",
+    "--polling rollout --histories 1000",
+    "--polling reboot --histories 1000",
 ];
 
 /// Only a whole run can show that every rule and remedy occurs.
@@ -52,6 +55,9 @@ const FRESH_ROUND: &[&str] = &[
     "--recovery --fresh --histories 5000",
     "--losses --fresh --histories 500",
     "--restoring --fresh --histories 12500",
+    "--polling rotation --fresh --histories 5000",
+    "--polling rollout --fresh --histories 5000",
+    "--polling reboot --fresh --histories 5000",
 ];
 
 pub fn model(job: &Job) -> Result<()> {

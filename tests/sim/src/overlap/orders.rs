@@ -139,7 +139,6 @@ impl World {
 
     /// Issues the receipts of a tick, and lets the commands that watch this machine read them.
     pub fn check_receipts(&mut self, number: u8, seen: &Observed, report: &Report) {
-        #[cfg(test)]
         self.follow_revision(number, seen, report);
 
         let Some(overlap) = &mut self.overlap else { return };
