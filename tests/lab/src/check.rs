@@ -1,5 +1,7 @@
 //! The invariants of every scenario, checked from outside while it runs.
 
+mod health;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -8,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use muster_core::types::lock;
 
+use self::health::Faults;
 use crate::host::Host;
 use crate::probe;
 use crate::status::{Certificate, Status};
@@ -247,8 +250,9 @@ pub struct Checker {
     hosts: Arc<Mutex<Vec<Host>>>,
     /// By cluster name: the invariants apply separately to each cluster.
     found: Arc<Mutex<BTreeMap<String, Invariants>>>,
+    faults: Arc<Mutex<Faults>>,
     stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
+    threads: Vec<JoinHandle<()>>,
 }
 
 impl Checker {
@@ -256,12 +260,24 @@ impl Checker {
         let checker = Self {
             hosts: Arc::new(Mutex::new(hosts.to_vec())),
             found: Arc::default(),
+            faults: Arc::default(),
             stop: Arc::default(),
-            thread: None,
+            threads: Vec::new(),
         };
         let (hosts, found, stop) = (checker.hosts.clone(), checker.found.clone(), checker.stop.clone());
-        let thread = std::thread::spawn(move || watch(&hosts, &found, &stop));
-        Self { thread: Some(thread), ..checker }
+        let invariants = std::thread::spawn(move || watch(&hosts, &found, &stop));
+        // It has its own thread, because an API that hangs would delay the samples.
+        let (hosts, faults, stop) = (checker.hosts.clone(), checker.faults.clone(), checker.stop.clone());
+        let nodes = std::thread::spawn(move || watch_faults(&hosts, &faults, &stop));
+        Self { threads: vec![invariants, nodes], ..checker }
+    }
+
+    /// Records a violation if a server says "Nothing is wrong" next to a fault that has lasted too long.
+    pub fn check_health(&self) {
+        let (faults, hosts) = (lock(&self.faults).clone(), lock(&self.hosts).clone());
+        if let Some(violation) = faults.find_false_health(&hosts) {
+            lock(&self.found).entry(String::new()).or_default().violations.insert(violation);
+        }
     }
 
     /// Watches one more host.
@@ -280,7 +296,7 @@ impl Checker {
     /// Stops watching. Returns how often all hosts were sampled, and the violations.
     pub fn finish(mut self) -> (u64, Vec<String>) {
         self.stop.store(true, Ordering::Relaxed);
-        if let Some(thread) = self.thread.take() {
+        for thread in std::mem::take(&mut self.threads) {
             // A panic of the watcher must not count as success.
             if thread.join().is_err() {
                 let failed = "the watcher itself failed".to_owned();
@@ -327,6 +343,18 @@ fn watch(hosts: &Mutex<Vec<Host>>, found: &Mutex<BTreeMap<String, Invariants>>, 
             found.entry(cluster).or_default().observe(&samples);
         }
         drop(found);
+        std::thread::sleep(EVERY);
+    }
+}
+
+fn watch_faults(hosts: &Mutex<Vec<Host>>, faults: &Mutex<Faults>, stop: &AtomicBool) {
+    let mut looked_at = Instant::now();
+    while !stop.load(Ordering::Relaxed) {
+        if looked_at.elapsed() >= health::INTERVAL {
+            let hosts = lock(hosts).clone();
+            lock(faults).update(&hosts);
+            looked_at = Instant::now();
+        }
         std::thread::sleep(EVERY);
     }
 }

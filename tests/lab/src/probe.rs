@@ -93,12 +93,20 @@ pub fn nodes(host: &Host) -> Result<BTreeMap<String, bool>> {
 /// # Errors
 /// The host has no administrator's certificate yet, or its API does not answer.
 pub fn nodes_by_api(host: &Host) -> Result<BTreeMap<String, bool>> {
+    Ok(parse_nodes(&read_nodes(host)?))
+}
+
+/// The whole list of Nodes.
+///
+/// # Errors
+/// As [`nodes_by_api`].
+pub fn read_nodes(host: &Host) -> Result<Value> {
     let file = |name: &str| std::fs::read_to_string(host.path("/var/lib/rancher/k3s/server/tls").join(name));
     let admin = ClientCertificate::new(&file("client-admin.crt")?, &Secret::new(file("client-admin.key")?));
     let (net, url) = (Net::new(&paths::prefix(&host.lab)), "https://127.0.0.1:6443/api/v1/nodes");
     let list =
         wire::get_as(Credentials::Certificate(&admin), &net, Some(host.index), url, Duration::from_secs(4))?;
-    Ok(parse_nodes(&serde_json::from_slice(&list)?))
+    Ok(serde_json::from_slice(&list)?)
 }
 
 /// Whether a Node object is Ready.

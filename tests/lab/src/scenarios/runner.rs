@@ -136,6 +136,10 @@ pub fn play(
     let (began, used_before, waited_before) = (Instant::now(), used(ctx), waited(ctx));
     let mut result = run(ctx).and_then(|()| ctx.verify_footprint());
     if let Some(checker) = ctx.checker.take() {
+        // An earlier release makes no such promise.
+        if !ctx.runs_released {
+            checker.check_health();
+        }
         let (looks, violations) = checker.finish();
         ctx.fact("looks", looks);
         if !violations.is_empty() {

@@ -14,7 +14,7 @@ use crate::scenarios::healing::heal::role;
 use crate::scenarios::settings::revisions::wait_for;
 use crate::writer::Writer;
 
-fn add_worker(ctx: &mut Context, lab: &mut Lab, index: u8, token: &str) -> Result<Host> {
+pub(crate) fn add_worker(ctx: &mut Context, lab: &mut Lab, index: u8, token: &str) -> Result<Host> {
     let worker = ctx.add_host(lab, index, &format!("node{index}"))?;
     worker.write_mode(conf::TOKEN_FILE, token, 0o600)?;
     worker.write(conf::DROP_IN, "role = \"agent\"\n")?;

@@ -8,7 +8,7 @@ pub(super) mod expiry;
 mod forged_orders;
 mod kubeconfigs;
 pub(super) mod leak;
-mod lockout;
+pub(super) mod lockout;
 mod removed;
 pub(super) mod token;
 

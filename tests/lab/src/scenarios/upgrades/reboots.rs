@@ -139,6 +139,8 @@ fn operators(ctx: &mut Context) -> Result<()> {
 
     agents.iter().try_for_each(|agent| agent.shell("touch /run/reboot-required").map(drop))?;
     ctx.until("Muster cordons an agent", 90, || Ok(is_cordoned(server, plain)?.then_some(())))?;
+    let health = server.is_unhealthy("--all")?;
+    ensure!(health.contains("operation-pending"), "{health}");
     let held = ctx.until("both reboots are held, and Muster has lifted its cordons", 90, || {
         let mut held = server.status().unwrap_or_default().why;
         held.retain(|why| why.rule == "reboot-held");
@@ -208,6 +210,9 @@ fn overdue(ctx: &mut Context) -> Result<()> {
         ensure!(changed.success(), "{command}: {}{}", changed.stdout, changed.stderr);
     }
     let advice = ctx.says(server, "reboot-overdue", 30)?.next;
+    ctx.until("an agent raises the alarm, too", 150, || {
+        Ok(next.shell("muster health --all; true")?.contains("reboot-overdue").then_some(()))
+    })?;
     ensure!(next.running().is_some() && !is_cordoned(server, next)?, "the reboots have not stopped");
 
     server.shell(advice.split_once("destroyed: ").context("the advice has a command")?.1)?;
