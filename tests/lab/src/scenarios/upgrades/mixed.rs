@@ -16,7 +16,6 @@ use crate::scenarios::backups::snapshots::taken;
 use crate::scenarios::context::{Context, founder, without};
 use crate::scenarios::healing::heal::{FILLED, NOTICED, quick, role, voters};
 use crate::scenarios::install::packages::pid;
-use crate::scenarios::secrets::token::has_restarted;
 use crate::scenarios::settings::revisions::{config, wait_for};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -236,31 +235,29 @@ fn keep_settings(ctx: &mut Context) -> Result<()> {
 /// The revisions and the next token have grown since the previous release, which must still fetch and open both.
 fn share_formats(ctx: &mut Context) -> Result<()> {
     let [old, new] = versions(ctx, PREVIOUS)?;
-    let mut lab = ctx.cluster().each(|host: &Host| old.put(host)).start()?;
+    let lab = ctx.cluster().servers(1).agents(1).each(|host: &Host| old.put(host)).start()?;
     ctx.formed(&lab, &lab.hosts, 1, 120)?;
-    let added = ctx.add_host(&mut lab, 2, "node2")?;
-    old.put(&added)?;
-    added.start()?;
-    ctx.formed(&lab, &lab.hosts, 1, 120)?;
-    let [server, spare] = &lab.hosts[..] else { bail!("two hosts") };
+    let server = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?;
+    let spare = lab.hosts.iter().find(|host| role(host) == "agent").context("no agent")?;
     new.exchange(server)?;
     ctx.formed(&lab, &lab.hosts, 1, 60)?;
 
     // The machines' own files have this key, so only a pruning list can remove it.
     let said = config(ctx, server, "refused_seconds", "unset host.max-fsync-ms", false)?;
-    ensure!(said.contains("node2") && said.contains("pruned-keys"), "{said}");
+    ensure!(said.contains(&spare.name) && said.contains("pruned-keys"), "{said}");
     config(ctx, server, "set_seconds", "set healing.drain-s 20", true)?;
     wait_for(ctx, spare, "muster config get healing.drain-s | grep -x 20", 30)?;
 
+    let count_starts =
+        |host: &Host| host.shell("journalctl -u muster -o cat | grep -c 'gossip listens'").ok();
     for _ in 0..2 {
+        let starts = [server, spare].map(count_starts);
         run_to_end(ctx, server, "muster token rotate --keep-passwords > /root/token")?;
         let token = server.shell("cat /root/token")?;
-        let uses_it = |host: &Host| {
-            host.shell("muster token show").is_ok_and(|said| said == token) && has_restarted(host)
-        };
-        ctx.until("each Muster runs with the new token", 90, || {
-            Ok(lab.hosts.iter().all(uses_it).then_some(()))
-        })?;
+        for (host, before) in [server, spare].into_iter().zip(starts) {
+            ctx.until("Muster has restarted", 90, || Ok((count_starts(host) != before).then_some(())))?;
+            ensure!(host.shell("muster token show")? == token, "{} lacks the new token", host.name);
+        }
         ctx.formed(&lab, &lab.hosts, 1, 60)?;
     }
     server.shell("grep -q earlier_ids /var/lib/muster/next-token.json")?;
