@@ -215,6 +215,8 @@ fn keep_settings(ctx: &mut Context) -> Result<()> {
         Ok(json!([server.k3s_config(), worker.k3s_config(), pids, labels["disk"], labels["tier"], taints]))
     };
     let before = read_k3s()?;
+    let read_drain = || worker.shell("muster config get healing.drain-s 2>/dev/null");
+    let drain_before = read_drain()?;
     ctx.fact("before", before.clone());
 
     for host in &lab.hosts {
@@ -226,7 +228,7 @@ fn keep_settings(ctx: &mut Context) -> Result<()> {
         ensure!(now == before, "k3s had {before}, and now has {now}");
         Ok(())
     })?;
-    worker.shell("muster config get healing.drain-s | grep -x 9")?;
+    ensure!(read_drain()? == drain_before, "the worker's healing.drain-s was {drain_before}");
     worker
         .shell("muster config get k3s.agent-config.kubelet-arg | grep 'event-qps=40.*max-pods=50'")
         .map(drop)
