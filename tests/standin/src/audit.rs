@@ -1,11 +1,11 @@
-//! The audit log: one event of `audit.k8s.io/v1` for each write, in the file that `K3S_STANDIN_AUDIT_LOG` names.
+//! The audit log: one event of `audit.k8s.io/v1` for each write and watch, in the file that `K3S_STANDIN_AUDIT_LOG` names.
 
 use std::io::Write as _;
 
 use serde_json::{Value, json};
 
-use crate::api::resources;
 use crate::api::rest::Request;
+use crate::api::{lists, resources};
 
 pub fn record(request: &Request<'_>, user_agent: &str) {
     let Some(path) = std::env::var_os("K3S_STANDIN_AUDIT_LOG") else { return };
@@ -23,6 +23,7 @@ fn describe(request: &Request<'_>, user_agent: &str) -> Option<Value> {
         "PUT" => "update",
         "PATCH" => "patch",
         "DELETE" => "delete",
+        "GET" if lists::is_watch(request.query) => "watch",
         _ => return None,
     };
     if user_agent.starts_with(crate::access::USER_AGENT) {

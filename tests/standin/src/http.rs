@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};
+use futures_util::stream;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -16,6 +17,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpSocket};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
@@ -161,6 +163,14 @@ pub fn text_utf8(code: u16, body: impl Into<Bytes>) -> Response<Body> {
 /// JSON.
 pub fn json(code: u16, body: &Value) -> Response<Body> {
     answer(code, "application/json", Body::from(format!("{body}\n")))
+}
+
+/// One line of JSON for each value, until the sender is dropped.
+pub fn json_lines(mut values: mpsc::UnboundedReceiver<Value>) -> Response<Body> {
+    let lines = stream::poll_fn(move |context| {
+        values.poll_recv(context).map(|value| value.map(|value| Ok::<_, Infallible>(format!("{value}\n"))))
+    });
+    answer(200, "application/json", Body::from_stream(lines))
 }
 
 /// A Status from the apiserver.

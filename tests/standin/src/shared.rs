@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::{mpsc, watch};
 
+use crate::api::cache::WatchCache;
 use crate::datastore::Choice;
 use crate::etcd::{Client, Process};
 use crate::logs;
@@ -41,6 +42,7 @@ pub struct Shared {
     pub member_name: OnceLock<String>,
     /// Where API objects live.
     pub store: OnceLock<Store>,
+    pub cache: WatchCache,
     shutdown: mpsc::UnboundedSender<String>,
 }
 
@@ -63,6 +65,7 @@ impl Shared {
             member: OnceLock::new(),
             member_name: OnceLock::new(),
             store: OnceLock::new(),
+            cache: WatchCache::default(),
             shutdown,
         };
         (Arc::new(shared), reasons)

@@ -14,7 +14,7 @@ use crate::paths;
 
 /// etcd gives up by itself after 15 s without a quorum; until then a request hangs, as it does behind an
 /// apiserver.
-const LIMIT: Duration = Duration::from_secs(20);
+pub const LIMIT: Duration = Duration::from_secs(20);
 
 /// The store behind the API.
 pub enum Store {

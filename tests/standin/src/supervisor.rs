@@ -9,6 +9,7 @@ use axum::body::Body;
 use axum::http::{Method, Response};
 use serde_json::json;
 
+use crate::api::lists::Watch;
 use crate::api::resources::ENDPOINT_SLICES;
 use crate::api::{Failure, objects, rest};
 use crate::auth::{self, User};
@@ -129,7 +130,7 @@ fn file(shared: &Shared, request: &Request, name: &str) -> Response<Body> {
     }
 }
 
-async fn supervisor(shared: &Shared, request: &Request, name: &str) -> Response<Body> {
+async fn supervisor(shared: &Arc<Shared>, request: &Request, name: &str) -> Response<Body> {
     match name {
         "server-bootstrap" | "token" | "encrypt/status" | "encrypt/config" | "cert/cacerts" => {
             if let Err(answer) = with_role(shared, request, &["k3s:server"]) {
@@ -233,7 +234,7 @@ pub async fn handle_api(shared: Arc<Shared>, request: Request) -> Response<Body>
     api(&shared, &request).await
 }
 
-async fn api(shared: &Shared, request: &Request) -> Response<Body> {
+async fn api(shared: &Arc<Shared>, request: &Request) -> Response<Body> {
     let Some(store) = shared.store().filter(|_| shared.phase() >= Phase::Api) else {
         return http::send_error(request, 503, "apiserver not ready");
     };
@@ -261,10 +262,25 @@ async fn api(shared: &Shared, request: &Request) -> Response<Body> {
         user: &user,
     };
     crate::audit::record(&asked, request.header("user-agent").unwrap_or_default());
-    match rest::serve(store, &asked).await {
+    match rest::open_watch(store, &asked).await {
+        Ok(Some(watch)) => return stream_events(Arc::clone(shared), watch),
+        Ok(None) => {}
+        Err(failure) => return http::failure(&failure),
+    }
+    match rest::serve(store, &shared.cache, &asked).await {
         Ok((code, value)) => http::json(code, &value),
         Err(failure) => http::failure(&failure),
     }
+}
+
+fn stream_events(shared: Arc<Shared>, watch: Watch) -> Response<Body> {
+    let (sender, events) = tokio::sync::mpsc::unbounded_channel();
+    tokio::spawn(async move {
+        if let Some(store) = shared.store() {
+            watch.run(store, &shared.cache, &sender).await;
+        }
+    });
+    http::json_lines(events)
 }
 
 async fn health(

@@ -2,6 +2,8 @@
 
 mod admission;
 mod budgets;
+pub mod cache;
+pub mod lists;
 pub mod objects;
 pub mod patch;
 pub mod resources;
@@ -30,6 +32,7 @@ impl Failure {
             404 => "NotFound",
             405 => "MethodNotAllowed",
             409 => "Conflict",
+            410 => "Expired",
             415 => "UnsupportedMediaType",
             422 => "Invalid",
             429 => "TooManyRequests",

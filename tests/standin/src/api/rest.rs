@@ -3,6 +3,8 @@
 use serde_json::{Value, json};
 
 use super::admission::NodeAdmission;
+use super::cache::WatchCache;
+use super::lists::{self, Watch};
 use super::resources::{self, NODES, Target};
 use super::{Failure, budgets, objects, patch};
 use crate::auth::User;
@@ -23,7 +25,7 @@ pub struct Request<'a> {
     pub user: &'a User,
 }
 
-fn parameter(query: &str, name: &str) -> Option<String> {
+pub(super) fn parameter(query: &str, name: &str) -> Option<String> {
     query.split('&').find_map(|pair| {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
         (key == name).then(|| decode(value))
@@ -44,30 +46,6 @@ fn decode(text: &str) -> String {
         }
     }
     String::from_utf8_lossy(&bytes).into_owned()
-}
-
-/// `a=b,c!=d,e,!f` against labels.
-fn selects(selector: &str, object: &Value) -> bool {
-    let labels = &object["metadata"]["labels"];
-    selector.split(',').filter(|s| !s.is_empty()).all(|term| {
-        if let Some((key, value)) = term.split_once("!=") {
-            return labels[key] != value;
-        }
-        if let Some((key, value)) = term.split_once('=') {
-            return labels[key] == value.trim_start_matches('=');
-        }
-        match term.strip_prefix('!') {
-            Some(key) => labels[key].is_null(),
-            None => !labels[term].is_null(),
-        }
-    })
-}
-
-fn selects_field(selector: &str, object: &Value) -> bool {
-    selector.split(',').filter(|s| !s.is_empty()).all(|term| {
-        let Some((path, value)) = term.split_once('=') else { return true };
-        object.pointer(&format!("/{}", path.replace('.', "/"))) == Some(&json!(value.trim_start_matches('=')))
-    })
 }
 
 /// Whether this user may do this. Administrators may do everything; a kubelet only what the node authorizer
@@ -131,6 +109,7 @@ async fn is_bound_as_administrator(store: &Store, user: &User) -> Result<bool, F
 
 fn forbidden(request: &Request<'_>, target: &Target) -> Failure {
     let verb = match request.method {
+        "GET" if lists::is_watch(request.query) => "watch",
         "GET" if target.name.is_empty() => "list",
         "GET" => "get",
         "POST" => "create",
@@ -189,7 +168,7 @@ fn document(path: &str) -> Option<Value> {
         .filter(|r| r.api_version() == group_version)
         .map(|r| {
             json!({"name": r.plural, "namespaced": r.namespaced, "kind": r.kind, "singularName": "",
-                   "verbs": ["create", "delete", "get", "list", "patch", "update"]})
+                   "verbs": ["create", "delete", "get", "list", "patch", "update", "watch"]})
         })
         .collect();
     (!list.is_empty()).then(|| {
@@ -197,14 +176,8 @@ fn document(path: &str) -> Option<Value> {
     })
 }
 
-/// Serves one request for an object, a collection or a document.
-///
-/// # Errors
-/// The Status to send instead.
-pub async fn serve(store: &Store, request: &Request<'_>) -> Result<(u16, Value), Failure> {
-    if let Some(document) = document(request.path) {
-        return Ok((200, document));
-    }
+/// The target of a request, if it is served and the user may use it.
+async fn authorize(store: &Store, request: &Request<'_>) -> Result<Target, Failure> {
     let missing = || Failure::new(404, "the server could not find the requested resource");
     let target = resources::target(request.path).ok_or_else(missing)?;
     let evicts = target.resource.plural == "pods" && target.subresource == "eviction";
@@ -214,6 +187,35 @@ pub async fn serve(store: &Store, request: &Request<'_>) -> Result<(u16, Value),
     if !allowed(request, &target) && !is_bound_as_administrator(store, request.user).await? {
         return Err(forbidden(request, &target));
     }
+    Ok(target)
+}
+
+/// `None` if the request is no watch.
+///
+/// # Errors
+/// The Status to send instead.
+pub async fn open_watch(store: &Store, request: &Request<'_>) -> Result<Option<Watch>, Failure> {
+    if request.method != "GET" || !lists::is_watch(request.query) {
+        return Ok(None);
+    }
+    let target = authorize(store, request).await?;
+    Ok(target.name.is_empty().then(|| Watch::new(&target, request.query)))
+}
+
+/// Serves one request for an object, a collection or a document.
+///
+/// # Errors
+/// The Status to send instead.
+pub async fn serve(
+    store: &Store,
+    cache: &WatchCache,
+    request: &Request<'_>,
+) -> Result<(u16, Value), Failure> {
+    if let Some(document) = document(request.path) {
+        return Ok((200, document));
+    }
+    let target = authorize(store, request).await?;
+    let evicts = target.subresource == "eviction";
     let Target { resource, namespace, name, subresource } = &target;
     let collection = name.is_empty();
     let is_dry_run = parameter(request.query, "dryRun").is_some();
@@ -242,18 +244,7 @@ pub async fn serve(store: &Store, request: &Request<'_>) -> Result<(u16, Value),
                 json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201}),
             ))
         }
-        "GET" if collection => {
-            if parameter(request.query, "watch").is_some_and(|w| w == "true" || w == "1") {
-                return Err(Failure::new(405, "watch is not served by the stand-in"));
-            }
-            let labels = parameter(request.query, "labelSelector").unwrap_or_default();
-            let fields = parameter(request.query, "fieldSelector").unwrap_or_default();
-            let (mut items, revision) = objects::list(store, resource, namespace).await?;
-            items.retain(|item| selects(&labels, item) && selects_field(&fields, item));
-            let list = json!({"kind": format!("{}List", resource.kind), "apiVersion": resource.api_version(),
-                              "metadata": {"resourceVersion": revision.to_string()}, "items": items});
-            Ok((200, list))
-        }
+        "GET" if collection => Ok((200, lists::list(store, cache, &target, request.query).await?)),
         "GET" => Ok((200, objects::get(store, resource, namespace, name).await?)),
         "POST" if collection => {
             let object = json_body(request)?;

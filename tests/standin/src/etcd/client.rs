@@ -188,6 +188,25 @@ impl Client {
         Ok((entries, signed(&answer["header"]["revision"])))
     }
 
+    /// The keys with a prefix that have changed after a revision, how many have that prefix, and the store's revision.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub async fn list_changed(
+        &self,
+        prefix: &str,
+        since: i64,
+        limit: Duration,
+    ) -> Result<(Vec<Entry>, usize, i64), String> {
+        let end = STANDARD.encode(prefix_end(prefix));
+        let keys =
+            json!({"key": encode(prefix), "range_end": end, "min_mod_revision": (since + 1).to_string()});
+        let answer = self.range(keys, limit).await?;
+        let entries = answer["kvs"].as_array().into_iter().flatten().map(entry).collect();
+        let count = usize::try_from(signed(&answer["count"])).unwrap_or_default();
+        Ok((entries, count, signed(&answer["header"]["revision"])))
+    }
+
     /// Writes unconditionally, optionally bound to a lease.
     ///
     /// # Errors

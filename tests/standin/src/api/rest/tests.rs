@@ -4,13 +4,14 @@ use crate::store::Lone;
 struct Api {
     _dir: tempfile::TempDir,
     store: Store,
+    cache: WatchCache,
 }
 
 impl Api {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::Lone(Lone::open(dir.path().join("state.db")).unwrap());
-        Self { _dir: dir, store }
+        Self { _dir: dir, store, cache: WatchCache::default() }
     }
 
     async fn ask(&self, who: &str, method: &str, path: &str, body: Value) -> Result<(u16, Value), Failure> {
@@ -32,8 +33,12 @@ impl Api {
         };
         let (path, query) = path.split_once('?').unwrap_or((path, ""));
         let body = body.to_string();
-        serve(&self.store, &Request { method, path, query, content_type, body: body.as_bytes(), user: &user })
-            .await
+        serve(
+            &self.store,
+            &self.cache,
+            &Request { method, path, query, content_type, body: body.as_bytes(), user: &user },
+        )
+        .await
     }
 }
 
@@ -163,4 +168,66 @@ async fn a_group_is_an_administrator_while_a_binding_says_so() {
     api.ask("admin", "POST", bindings, binding).await.unwrap();
     api.ask("a", "DELETE", &format!("{bindings}/x"), Value::Null).await.unwrap();
     assert_eq!(api.ask("a", "GET", bindings, Value::Null).await.unwrap_err().code, 403);
+}
+
+impl Api {
+    async fn list(&self, query: &str) -> Value {
+        self.ask("admin", "GET", &format!("/api/v1/nodes?{query}"), Value::Null).await.unwrap().1
+    }
+
+    async fn add_node(&self, name: &str) {
+        self.ask("admin", "POST", "/api/v1/nodes", node(name)).await.unwrap();
+    }
+
+    /// Each event of a watch of one second, as its type and the name or the code of its object.
+    async fn watch(&self, query: &str) -> Vec<String> {
+        let watch =
+            Watch::new(&resources::target("/api/v1/nodes").unwrap(), &format!("timeoutSeconds=1&{query}"));
+        let (sender, mut events) = tokio::sync::mpsc::unbounded_channel();
+        watch.run(&self.store, &self.cache, &sender).await;
+
+        let describe = |event: Value| {
+            let object = &event["object"];
+            let subject = object["metadata"].get("name").unwrap_or(&object["code"]);
+            format!("{} {subject}", event["type"]).replace('"', "")
+        };
+        std::iter::from_fn(|| events.try_recv().ok()).map(describe).collect()
+    }
+}
+
+#[tokio::test]
+async fn the_pages_of_a_list_show_one_moment() {
+    let api = Api::new();
+    for name in ["a", "b", "c"] {
+        api.add_node(name).await;
+    }
+    let first = api.list("limit=1").await;
+    assert_eq!(first["metadata"]["remainingItemCount"], 2);
+
+    api.add_node("d").await;
+    let rest =
+        api.list(&format!("limit=5&continue={}", first["metadata"]["continue"].as_str().unwrap())).await;
+    assert_eq!(rest["items"].as_array().unwrap().len(), 2);
+    assert_eq!(rest["metadata"], json!({ "resourceVersion": first["metadata"]["resourceVersion"] }));
+}
+
+#[tokio::test]
+async fn a_watch_continues_a_list_until_its_version_has_expired() {
+    let api = Api::new();
+    api.add_node("a").await;
+    api.add_node("b").await;
+    let since =
+        format!("resourceVersion={}", api.list("").await["metadata"]["resourceVersion"].as_str().unwrap());
+
+    api.add_node("c").await;
+    api.ask("admin", "PATCH", "/api/v1/nodes/a", json!({"metadata": {"labels": {"pool": "b"}}}))
+        .await
+        .unwrap();
+    api.ask("admin", "DELETE", "/api/v1/nodes/b", Value::Null).await.unwrap();
+
+    assert_eq!(api.watch(&since).await, ["ADDED c", "MODIFIED a", "DELETED b"]);
+    let in_pool = api.watch(&format!("{since}&labelSelector=pool%3Db&allowWatchBookmarks=true")).await;
+    assert_eq!(in_pool, ["ADDED a", "BOOKMARK null"]);
+    assert_eq!(api.watch("").await, ["ADDED a", "ADDED c"]);
+    assert_eq!(api.watch("resourceVersion=1").await, ["ERROR 410"]);
 }
