@@ -155,16 +155,21 @@ fn grow(ctx: &Context, lab: &Lab, machines: u16) -> Result<Workers> {
         server.shell("muster backup now")?;
     }
 
-    let token = server.shell(&format!("cat {TOKEN_FILE}"))?;
-    let certificate: Certificate = serde_json::from_value(json!(ctx.certificate(&lab.hosts)?))?;
-    let workers =
-        Workers::start(&lab.net(), &ctx.conf().cluster, token.trim(), count, SERVERS, Some(certificate))?;
+    let workers = start_workers(ctx, lab, count)?;
     ctx.until("the server knows all machines", 120, || {
         let status: Value =
             serde_json::from_str(&server.exits_with(&[0, 3, 4], "muster status -o json")?.stdout)?;
         Ok((status["machines"].as_array().map(Vec::len) >= Some(usize::from(machines))).then_some(()))
     })?;
     Ok(workers)
+}
+
+/// Simulated workers that poll the lab's hosts, which must all be servers.
+pub(super) fn start_workers(ctx: &Context, lab: &Lab, count: u16) -> Result<Workers> {
+    let token = lab.hosts[0].shell(&format!("cat {TOKEN_FILE}"))?;
+    let certificate: Certificate = serde_json::from_value(json!(ctx.certificate(&lab.hosts)?))?;
+    let servers = u8::try_from(lab.hosts.len())?;
+    Workers::start(&lab.net(), &ctx.conf().cluster, token.trim(), count, servers, Some(certificate))
 }
 
 fn time(host: &Host, command: &str) -> Result<Timing> {

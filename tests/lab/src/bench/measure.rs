@@ -62,7 +62,7 @@ pub(super) fn sample_gossip(lab: &Lab, window: Duration, count: usize) -> Result
     (0..count).map(sample).collect()
 }
 
-fn pause(what: &str, time: Duration) -> Result<()> {
+pub(super) fn pause(what: &str, time: Duration) -> Result<()> {
     let end = Instant::now() + time;
     wait::until(what, time + Duration::from_secs(1), Duration::from_millis(200), || {
         Ok((Instant::now() >= end).then_some(()))
@@ -70,7 +70,7 @@ fn pause(what: &str, time: Duration) -> Result<()> {
 }
 
 /// The process ids of `muster run` in each host, in this machine's PID namespace.
-fn agents(lab: &Lab) -> Result<Vec<i32>> {
+pub(super) fn agents(lab: &Lab) -> Result<Vec<i32>> {
     let of = |host: &crate::host::Host| {
         let all = host.cgroup().processes().into_iter();
         let mut found =
@@ -81,8 +81,13 @@ fn agents(lab: &Lab) -> Result<Vec<i32>> {
 }
 
 pub(super) fn rss(pid: i32) -> Option<u64> {
+    read_memory(pid, "VmRSS")
+}
+
+/// A field of `/proc/PID/status`, in bytes.
+pub(super) fn read_memory(pid: i32, field: &str) -> Option<u64> {
     let text = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let line = text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
     line.trim().trim_end_matches(" kB").parse::<u64>().ok().map(|kib| kib * 1024)
 }
 

@@ -11,6 +11,7 @@ pub mod group;
 pub mod healing;
 mod host;
 mod measure;
+pub mod memory;
 mod oracle;
 pub mod probes;
 pub mod rejoin;

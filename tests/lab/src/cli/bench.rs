@@ -11,8 +11,8 @@ use super::{Output, Source, prepare};
 use crate::bench::everyday::{self, EverydayBench};
 use crate::bench::group::{self, GroupBench};
 use crate::bench::{
-    Bench, HealingBench, HostBench, carry, commands, failover, founding, gossip, healing, probes, rejoin,
-    stall,
+    Bench, HealingBench, HostBench, carry, commands, failover, founding, gossip, healing, memory, probes,
+    rejoin, stall,
 };
 use crate::budget::Budget;
 use crate::scenarios::{
@@ -83,6 +83,14 @@ enum What {
         source: Source,
         #[command(flatten)]
         options: commands::Options,
+    },
+    /// A server's memory when idle, and with many Nodes and pods.
+    #[command(mut_arg("profile", |profile| profile.default_value("release")))]
+    Memory {
+        #[command(flatten)]
+        source: Source,
+        #[command(flatten)]
+        options: memory::Options,
     },
     /// A group's daily events, each next to its baseline: workers come and go, and all servers are replaced.
     #[command(mut_arg("profile", |profile| profile.default_value("release")))]
@@ -254,6 +262,15 @@ impl BenchArgs {
                     runner::play("commands-bench", &mut ctx, false, |ctx| commands::measure(ctx, options));
                 let (result, _) = of_report(report)?;
                 let text = commands::render_table(&result);
+                (result, text)
+            }
+            What::Memory { source, options } => {
+                let (binaries, rootfs) = prepare(source, &tell)?;
+                let mut ctx = Context::new(&binaries, &rootfs, format!("b{}-mem", std::process::id()), 1);
+                let report =
+                    runner::play("memory-bench", &mut ctx, false, |ctx| memory::measure(ctx, options));
+                let (result, _) = of_report(report)?;
+                let text = memory::render(&result);
                 (result, text)
             }
             What::Group { source, only, runs, side, baseline } => {
