@@ -19,12 +19,13 @@ use crate::paths;
 /// Next to the journal, which outlasts a power cut.
 pub const LOG: &str = "/var/log/journal/k3s-audit.log";
 pub const POLICY_FILE: &str = "/etc/kubernetes/lab-audit.yaml";
-/// Leaves out reads and the control plane's own writes, and has the body of each patch but a Secret's.
+/// Leaves out the control plane's own writes, and reads other than an administrator's watch, and has the body of each patch but a Secret's.
 pub const POLICY: &str = "\
 apiVersion: audit.k8s.io/v1
 kind: Policy
 omitStages: [RequestReceived]
 rules:
+- {level: Metadata, verbs: [watch], users: [system:admin], omitStages: [ResponseComplete]}
 - {level: None, verbs: [get, list, watch]}
 - {level: None, namespaces: [kube-node-lease]}
 - {level: None, userGroups: [system:serviceaccounts]}
@@ -84,6 +85,10 @@ impl Event {
         self.user_agent.is_empty() || self.user_agent.starts_with("muster/")
     }
 
+    pub fn is_musters_watch(&self) -> bool {
+        self.is_musters() && self.verb == "watch"
+    }
+
     fn is_about(&self, node: &str) -> bool {
         self.resource() == "nodes" && self.object() == node
     }
@@ -118,9 +123,12 @@ impl Event {
         }
     }
 
-    /// What is wrong with this write of Muster's.
+    /// What is wrong with this write or watch of Muster's.
     fn find_fault(&self, needs_name: bool) -> Option<String> {
         let (resource, object) = (self.resource(), self.object());
+        if self.is_musters_watch() {
+            return (resource != "nodes").then(|| format!("docs/footprint.md lacks `watch {resource}`"));
+        }
         let what = format!("{} {resource} {object}", self.verb);
         let fits = |request: &&Request| {
             request.verbs.iter().any(|verb| verb.word() == self.verb)
@@ -198,7 +206,7 @@ pub fn archive(host: &Host) -> Result<()> {
     archive.write_all(&log).context("keep the audit log")
 }
 
-/// The writes that any server of the lab has logged. A power cut may have torn a line.
+/// The writes and watches that any server of the lab has logged. A power cut may have torn a line.
 pub fn read(lab: &Lab) -> Vec<Event> {
     let logs = lab.hosts.iter().filter_map(|host| host.read(LOG)).chain(fs::read(archive_of(&lab.name)));
     let parse = |log: Vec<u8>| -> Vec<Event> {
@@ -208,11 +216,14 @@ pub fn read(lab: &Lab) -> Vec<Event> {
     logs.flat_map(parse).collect()
 }
 
-/// How many of these writes are Muster's, and their faults. Without `needs_name`, an older version may run.
+/// How many writes are Muster's, and the faults of its requests. Without `needs_name`, an older version may run.
 pub fn judge(events: &[Event], needs_name: bool) -> (usize, BTreeSet<String>) {
     let musters = || events.iter().filter(|event| event.is_musters());
 
-    (musters().count(), musters().filter_map(|event| event.find_fault(needs_name)).collect())
+    (
+        musters().filter(|event| !event.is_musters_watch()).count(),
+        musters().filter_map(|event| event.find_fault(needs_name)).collect(),
+    )
 }
 
 #[cfg(test)]
@@ -254,6 +265,15 @@ mod tests {
         ] {
             assert!(patch(wrong.clone()).is_some(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn muster_watches_only_the_nodes() {
+        let watch =
+            |resource| judge_one("muster/0.9.0", "watch", json!({ "resource": resource }), Value::Null);
+
+        assert_eq!(watch("nodes"), None);
+        assert_eq!(watch("secrets").unwrap(), "docs/footprint.md lacks `watch secrets`");
     }
 
     #[test]

@@ -9,6 +9,7 @@ mod forged_orders;
 mod kubeconfigs;
 pub(super) mod leak;
 pub(super) mod lockout;
+mod node_watch;
 mod removed;
 pub(super) mod token;
 
@@ -22,4 +23,5 @@ pub(super) const FILES: &[&[Scenario]] = &[
     add_on_placement::SCENARIOS,
     boundaries::SCENARIOS,
     kubeconfigs::SCENARIOS,
+    node_watch::SCENARIOS,
 ];
