@@ -102,3 +102,6 @@ impl<'a> KubeApi<'a> {
         self.0
     }
 }
+
+#[cfg(test)]
+mod tests;
