@@ -7,6 +7,7 @@ mod node_watch;
 mod read;
 #[cfg(feature = "testing")]
 mod seam;
+mod watched_nodes;
 mod write;
 
 use std::net::SocketAddr;

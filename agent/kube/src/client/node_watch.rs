@@ -1,12 +1,5 @@
-//! The one cache of all Nodes, which a watch keeps up to date. Sensors read it. A guard or a step does not: it asks the
-//! API for the Nodes.
-//!
-//! **A cache that may be behind yields an error, and never a list.**
-//!
-//! - The API must end each watch after `ROUND`. One that ends early, fails or outlasts that is dropped with its cache,
-//!   and the next reader lists the Nodes again.
-//! - Each reader also has the API count the Nodes. That fails without a quorum, and shows at once that a silent watch
-//!   has missed a new or a deleted Node.
+//! Keeps a cache of all Nodes up to date. The API must end each watch after `ROUND`. One that ends early, fails or
+//! outlasts that closes the cache.
 //!
 //! `kube`'s own watcher is not used, because it reconnects silently, so its reader cannot tell a quiet cluster from a
 //! watch that hangs.
@@ -20,41 +13,40 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use futures_util::StreamExt as _;
 use kube::Client;
-use kube::api::{ListParams, WatchEvent, WatchParams};
+use kube::api::{WatchEvent, WatchParams};
 use muster_sys::edge::task::{self, Task};
 use serde_json::Value;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout};
 
-use super::KubeReader;
-use super::connection::TIMEOUT;
+use crate::NodeInfo;
 use crate::objects::Object as _;
-use crate::{KubeError, NodeInfo};
 
 const ROUND_SECONDS: u32 = 10;
 pub(super) const ROUND: Duration = Duration::from_secs(ROUND_SECONDS as u64);
+const GRACE: Duration = Duration::from_secs(3);
 
-struct Cache {
+pub(super) struct Cache {
     /// Sorted by name.
-    nodes: Arc<Vec<NodeInfo>>,
+    pub(super) nodes: Arc<Vec<NodeInfo>>,
     /// It has all changes up to this `resourceVersion`.
-    version: u64,
+    pub(super) version: u64,
 }
 
-struct Running {
+pub(super) struct Running {
     /// The channel closes when the watch breaks.
-    cache: watch::Receiver<Cache>,
+    pub(super) cache: watch::Receiver<Cache>,
     _task: Task,
 }
 
 #[derive(Default)]
 pub(super) struct NodeWatch {
-    running: Mutex<Option<Running>>,
+    pub(super) running: Mutex<Option<Running>>,
     /// The `resourceVersion` of this process's last change of a Node.
-    written: AtomicU64,
+    pub(super) written: AtomicU64,
 }
 
-fn is_open(cache: &watch::Receiver<Cache>) -> bool {
+pub(super) fn is_open(cache: &watch::Receiver<Cache>) -> bool {
     cache.has_changed().is_ok()
 }
 
@@ -65,68 +57,14 @@ impl NodeWatch {
     }
 
     /// Stops the watch that fills this cache, unless another reader has already replaced it.
-    fn discard(&self, cache: &watch::Receiver<Cache>) {
+    pub(super) fn discard(&self, cache: &watch::Receiver<Cache>) {
         if let Ok(mut running) = self.running.try_lock() {
             running.take_if(|running| running.cache.same_channel(cache));
         }
     }
 }
 
-impl KubeReader<'_> {
-    /// All Nodes from the cache, sorted by name. Their orders may be forged. Needs the admin certificate.
-    pub async fn watched_nodes_as_written(&self) -> Result<Arc<Vec<NodeInfo>>, KubeError> {
-        let connection = self.0.connect()?;
-        let watch = &connection.nodes;
-        // Another reader may hold the lock for a long list, and this one may have a Lease to renew.
-        let mut running = timeout(TIMEOUT, watch.running.lock()).await.map_err(|_| KubeError::StaleWatch)?;
-
-        if let Some(cache) = running.as_ref().map(|running| running.cache.clone()).filter(is_open) {
-            drop(running);
-            return self.confirm(watch, cache).await;
-        }
-
-        *running = None;
-        watch.written.store(0, Ordering::Relaxed);
-        let mut listed = self.read_pages(&NodeInfo::collection(), &ListParams::default(), Some).await?;
-        listed.found.sort_by(|one, other| one.name.cmp(&other.name));
-        let nodes = Arc::new(listed.found);
-        if let Some(Ok(version)) = listed.version.map(|version| version.parse()) {
-            *running = Some(start(connection.client.clone(), Cache { nodes: Arc::clone(&nodes), version }));
-        }
-        Ok(nodes)
-    }
-
-    /// Returns the cached Nodes once they agree with the API's own count.
-    async fn confirm(
-        &self,
-        watch: &NodeWatch,
-        mut cache: watch::Receiver<Cache>,
-    ) -> Result<Arc<Vec<NodeInfo>>, KubeError> {
-        let written = watch.written.load(Ordering::Relaxed);
-        let version_before = cache.borrow().version;
-        let counted = self.count_with_version(&NodeInfo::collection().read_as()).await?;
-        let version_of_count: u64 = counted.version.and_then(|version| version.parse().ok()).unwrap_or(0);
-
-        // The count says nothing about a cache that has moved beyond it.
-        let is_current = |cache: &Cache| {
-            cache.version >= written
-                && (cache.nodes.len() == counted.found || cache.version >= version_of_count)
-        };
-        let caught_up = async { Some(Arc::clone(&cache.wait_for(is_current).await.ok()?.nodes)) };
-        let nodes = timeout(TIMEOUT, caught_up).await.ok().flatten();
-
-        let is_datastore_rewound = version_of_count < version_before;
-        match nodes {
-            Some(nodes) if is_open(&cache) && !is_datastore_rewound => Ok(nodes),
-            _ => {
-                watch.discard(&cache);
-                Err(KubeError::StaleWatch)
-            }
-        }
-    }
-}
-
-fn start(client: Client, listed: Cache) -> Running {
+pub(super) fn start(client: Client, listed: Cache) -> Running {
     let (sender, cache) = watch::channel(listed);
     let task = task::spawn(async move {
         let Err(error) = follow(&client, &sender).await;
@@ -138,7 +76,7 @@ fn start(client: Client, listed: Cache) -> Running {
 async fn follow(client: &Client, cache: &watch::Sender<Cache>) -> anyhow::Result<Infallible> {
     loop {
         let began = Instant::now();
-        timeout(ROUND + TIMEOUT, follow_round(client, cache)).await.context("it hangs")??;
+        timeout(ROUND + GRACE, follow_round(client, cache)).await.context("it hangs")??;
         ensure!(began.elapsed() + Duration::from_secs(1) >= ROUND, "the API has closed it");
     }
 }

@@ -1,5 +1,12 @@
-use super::*;
+use muster_kube::objects::pod::Pod;
 use muster_kube::objects::testing::stored;
+use muster_kube::prelude::*;
+use serde_json::{Value, json};
+
+use super::{
+    build_coredns_patch, build_stop_delay, has_musters_stop_delay, is_rolling_out, selects_pods,
+    supports_sleep_hook,
+};
 
 #[test]
 fn only_a_budget_that_selects_the_pods_counts() {

@@ -1,5 +1,9 @@
-use super::*;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use muster_core::types::labels::CORDONED;
 use muster_kube::objects::testing::stored;
+use serde_json::{Value, json};
+
+use super::{Progress, drop_ids, is_full, judge_node, judge_pod, judge_refusal, runs_with_address};
 
 fn pod(status: Value) -> Pod {
     stored(json!({ "status": status }))
