@@ -11,7 +11,7 @@ use muster_core::types::{Instant, Rule, Why};
 use muster_sys::edge::net::netif::{self, Address, Choice};
 
 use super::RealWorld;
-use super::start::choose_address;
+use super::start::address::choose_address;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// How long a change must last to count, because a restarting network manager removes the address for seconds.

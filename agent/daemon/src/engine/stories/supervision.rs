@@ -9,7 +9,8 @@ use muster_sys::edge::fs;
 use super::CoreStory;
 use super::host::{CONFIG, LATEST_ORDER, OTHER_CA, UNIT, is_on_disk, ledger, write_certificates};
 use super::server::Server;
-use crate::engine::start::{read_configured_addresses, read_member_name};
+use crate::engine::start::address::read_configured_addresses;
+use crate::engine::start::name::read_member_name;
 use crate::engine::testing::Outside;
 
 #[test]
