@@ -105,7 +105,7 @@ impl Driver for AddOnDriver {
                 }
             });
         }
-        self.probe.run_if(true, || AddOnSensor { reader: context.reader(), pace: self.pace.subscribe() });
+        self.probe.run(|| AddOnSensor { reader: context.reader(), pace: self.pace.subscribe() });
     }
 
     async fn perform(

@@ -7,11 +7,13 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use muster_core::config::Settings;
+use muster_core::ledger::Record;
 use muster_core::types::{Instant, Rule, Why};
 use muster_sys::edge::net::netif::{self, Address, Choice};
 
-use super::RealWorld;
-use super::start::address::choose_address;
+use super::node::Node;
+use super::start::address::{Interfaces, choose_address};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// How long a change must last to count, because a restarting network manager removes the address for seconds.
@@ -60,27 +62,30 @@ impl AddressWatch {
             self.change = change.map(|change| (change, self.checked_at));
         }
     }
-}
 
-impl RealWorld {
-    pub(super) fn watch_address(&mut self, now: Instant) {
-        let node = &self.node;
-        let watch = &mut self.address_watch;
-        if watch.original.is_some() && now < watch.checked_at + INTERVAL {
+    pub(super) fn check(&mut self, now: Instant, node: &Node, settings: &Settings) {
+        if self.original.is_some() && now < self.checked_at + INTERVAL {
             return;
         }
         let Ok(all) = netif::addresses() else { return };
-        watch.checked_at = now;
-        let Some(original) = &watch.original else {
-            watch.original = all.into_iter().find(|address| address.ip == node.address);
+        self.checked_at = now;
+        let Some(original) = &self.original else {
+            self.original = all.into_iter().find(|address| address.ip == node.address);
             return;
         };
 
-        let is_booting = false;
-        let choose = || choose_address(&self.settings, &node.peers, is_booting).ok();
+        let choose = || choose_address(settings, &node.peers, Interfaces::Settled).ok();
         let change = find_change(original, node.second, &all, choose);
-        watch.record(change);
+        self.record(change);
     }
+}
+
+/// Whether Muster must restart with another address, as when a private network or a VPN comes up late.
+/// A machine that is in a cluster, or is creating one, keeps its address for as long as it has it.
+pub(super) fn has_better_address(node: &Node, settings: &Settings, record: &Record) -> bool {
+    record.is_new()
+        && choose_address(settings, &node.peers, Interfaces::Settled)
+            .is_ok_and(|choice| (choice.ip, choice.second) != (node.address, node.second))
 }
 
 /// Compares the node's `original` and `second` (dual-stack) address with `all` current addresses. `choose`
@@ -191,7 +196,7 @@ mod tests {
         crate::engine::testing::with_engine(async |real, seen| {
             real.node.address = [127, 0, 0, 1].into();
             for (second, checked) in [(0, 0), (1, 0), (2, 2), (3, 2)] {
-                real.watch_address(seen.now + Duration::from_secs(second));
+                real.address_watch.check(seen.now + Duration::from_secs(second), &real.node, &real.settings);
                 assert_eq!(real.address_watch.checked_at, seen.now + Duration::from_secs(checked));
             }
             assert_eq!(real.address_watch.original.as_ref().map(|found| found.ip), Some(real.node.address));

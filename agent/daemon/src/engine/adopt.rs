@@ -22,18 +22,47 @@ use muster_k3s::service::foreign_service;
 use muster_sys::edge::fs;
 
 use super::RealWorld;
+use super::tasks::Job;
 use crate::adopt::flags::K3sFlags;
 use crate::adopt::originals::Originals;
 use crate::adopt::{service, settings, sqlite};
 
-/// The last adoption step for which this process has changed files, and the result.
-pub(super) type LastAdoptionResult = Option<(AdoptionStep, Result<(), String>)>;
+/// This process's work on the pending step of an adoption.
+#[derive(Default)]
+pub(super) struct AdoptionWork {
+    last: Attempt,
+    /// Copies sqlite's file, or makes etcd write its first snapshot.
+    sqlite_job: Job<anyhow::Result<()>>,
+}
 
-/// The migration to etcd begins with a copy of sqlite's file, while k3s is stopped. Whenever Muster starts or stops,
-/// it assumes that this copy has failed. k3s then goes back to sqlite, because a second copy would prolong the
-/// outage, and might be interrupted too. At any other step of the adoption, `read_adoption` drops this result.
-pub(super) fn assume_interrupted_copy() -> LastAdoptionResult {
-    Some((Switching(Switch::Datastore), Err("Muster was stopped while it copied sqlite's file".to_owned())))
+/// The last attempt to change k3s's files.
+#[derive(Debug, Default, PartialEq, Eq)]
+enum Attempt {
+    /// Muster has just started, or is stopping, so whatever it was doing is lost.
+    #[default]
+    Interrupted,
+    None,
+    Done(AdoptionStep),
+    Failed(AdoptionStep, String),
+}
+
+impl AdoptionWork {
+    /// The result for the `pending` step. That of another step is forgotten.
+    fn read_result(&mut self, pending: Option<AdoptionStep>) -> Option<Result<(), String>> {
+        match &self.last {
+            Attempt::Done(step) if pending == Some(*step) => Some(Ok(())),
+            Attempt::Failed(step, cause) if pending == Some(*step) => Some(Err(cause.clone())),
+            // The migration to etcd begins with a copy of sqlite's file, while k3s is stopped. A second copy would
+            // prolong the outage, and might be interrupted too, so k3s goes back to sqlite.
+            Attempt::Interrupted if pending == Some(Switching(Switch::Datastore)) => {
+                Some(Err("Muster was stopped while it copied sqlite's file".to_owned()))
+            }
+            _ => {
+                self.last = Attempt::None;
+                None
+            }
+        }
+    }
 }
 
 /// How long a stopping Muster keeps working to start k3s. systemd allows it 15 s in all.
@@ -48,8 +77,7 @@ impl RealWorld {
             let migration = ledger.record().adoption.as_ref().filter(|adoption| adoption.sqlite);
             migration.map(|adoption| adoption.step).filter(|step| *step != Watching)
         };
-        self.sqlite_job = Default::default();
-        self.adoption_work = assume_interrupted_copy();
+        self.adoption = AdoptionWork::default();
         let settings = self.settings.clone();
         let resume = async {
             while let Some(step) = migration_step(self) {
@@ -70,14 +98,12 @@ impl RealWorld {
     /// Reads the facts for a tick, and forgets a result that belongs to another step than the pending one.
     pub(super) fn read_adoption(&mut self, record: &Record, request: Option<AdoptRequest>) -> AdoptionSeen {
         let step = record.pending_adoption_step();
-        self.adoption_work.take_if(|(worked_step, _)| Some(*worked_step) != step);
-
         let readiness = self.check_readiness(record);
         let (wal, sqlite) = match self.k3s.facts() {
             Some(facts) if step.is_some() => (facts.disk.wal.clone(), facts.disk.sqlite.clone()),
             _ => (Known::default(), Known::default()),
         };
-        let last_result = self.adoption_work.as_ref().map(|(_, result)| result.clone());
+        let last_result = self.adoption.read_result(step);
         let is_migrating = step == Some(Trying(Switch::Datastore));
         let sqlite_mib = if is_migrating { sqlite::size_in_mib(&self.k3s.paths).unwrap_or(0) } else { 0 };
         AdoptionSeen { request, readiness, wal, sqlite, sqlite_mib, last_result, ..AdoptionSeen::default() }
@@ -165,24 +191,28 @@ impl RealWorld {
         let step = lock(&self.ledger).record().pending_adoption_step().context("no adoption is under way")?;
         // Until a migrated etcd has a snapshot, a new member would replay an incomplete log, and get other data.
         if step == Watching && sqlite::lacks_snapshot(&self.k3s.paths) {
-            if let Some(Err(cause)) = self.sqlite_job.poll() {
+            if let Some(Err(cause)) = self.adoption.sqlite_job.poll() {
                 tracing::warn!("etcd has not written its first snapshot yet: {cause:#}");
             }
             let work = sqlite::force_snapshot(Arc::clone(&self.http), self.k3s.paths.clone());
-            self.sqlite_job.begin(&self.wake, work);
+            self.adoption.sqlite_job.begin(&self.wake, work);
         }
         // sqlite's file is copied in the background, because gigabytes take longer than the watchdog allows a tick.
-        let copied = if step == Switching(Switch::Datastore) { self.sqlite_job.poll() } else { Some(Ok(())) };
+        let copied =
+            if step == Switching(Switch::Datastore) { self.adoption.sqlite_job.poll() } else { Some(Ok(())) };
         let done = match copied {
             Some(Ok(())) => self.change_files(step, wanted).await,
             Some(Err(cause)) => Err(cause),
             None => {
                 let paths = self.k3s.paths.clone();
-                self.sqlite_job.begin(&self.wake, async move { sqlite::prepare(&paths).await });
+                self.adoption.sqlite_job.begin(&self.wake, async move { sqlite::prepare(&paths).await });
                 return Ok(Outcome::Begun);
             }
         };
-        self.adoption_work = Some((step, done.as_ref().map(drop).map_err(|cause| format!("{cause:#}"))));
+        self.adoption.last = match &done {
+            Ok(_) => Attempt::Done(step),
+            Err(cause) => Attempt::Failed(step, format!("{cause:#}")),
+        };
         done
     }
 
@@ -205,7 +235,7 @@ impl RealWorld {
             let is_unchanged =
                 place::put(&[service::gate_drop_in(paths, role, migrates_to_etcd)])?.is_empty();
             // An unchanged file is not enough: an earlier process may have died between the write and the reload.
-            let has_reloaded = self.adoption_work == Some((Watching, Ok(())));
+            let has_reloaded = self.adoption.last == Attempt::Done(Watching);
             if is_unchanged && has_reloaded {
                 return Ok(Outcome::AlreadySo);
             }

@@ -1,37 +1,36 @@
 //! A drill is a deliberate outage: k3s or the floating address is held off for a while. `muster drill` requests it
 //! with a file (a `Hold`), and Muster's service carries it out, so that it ends even if the command is killed.
 
+use muster_core::config::Settings;
 use muster_core::decide::heal::{DrillRequest, DrillTarget};
 use muster_core::k3s::K3sRole;
 use muster_core::types::{Instant, chain};
+use muster_sys::edge::systemd::Init;
 use muster_sys::edge::{clock, fs};
 
-use super::RealWorld;
 use crate::engine::requests;
 
-impl RealWorld {
-    pub(super) fn drill(&self, now: Instant) -> Option<DrillRequest> {
-        let text = fs::known_text(&requests::path::<DrillRequest>(&self.settings.run_dir));
-        DrillRequest::read(&text, now, self.settings.healing.grace)
-    }
+pub(super) fn read(settings: &Settings, now: Instant) -> Option<DrillRequest> {
+    let text = fs::known_text(&requests::path::<DrillRequest>(&settings.run_dir));
+    DrillRequest::read(&text, now, settings.healing.grace)
+}
 
-    pub(super) fn delete_finished_drill(&self) {
-        let file = fs::known_there(&requests::path::<DrillRequest>(&self.settings.run_dir));
-        if !file.is_absent() && self.drill(clock::now()).is_none() {
-            tracing::info!("the drill is over");
-            requests::delete_finished::<DrillRequest>(&self.settings.run_dir);
-        }
+pub(super) fn delete_if_finished(settings: &Settings) {
+    let file = fs::known_there(&requests::path::<DrillRequest>(&settings.run_dir));
+    if !file.is_absent() && read(settings, clock::now()).is_none() {
+        tracing::info!("the drill is over");
+        requests::delete_finished::<DrillRequest>(&settings.run_dir);
     }
+}
 
-    /// Ends a drill before the agent exits, because nothing else would start k3s again.
-    pub(super) async fn end_drill(&self) {
-        let Some(hold) = self.drill(clock::now()) else { return };
-        requests::delete_finished::<DrillRequest>(&self.settings.run_dir);
-        if hold.off != DrillTarget::Address
-            && let Err(error) = self.k3s.init.start(K3sRole::Server.service()).await
-        {
-            tracing::warn!(error = %chain(&error), "k3s was not started after a drill");
-        }
+/// Ends a drill before the agent exits, because nothing else would start k3s again.
+pub(super) async fn end(settings: &Settings, init: &dyn Init) {
+    let Some(hold) = read(settings, clock::now()) else { return };
+    requests::delete_finished::<DrillRequest>(&settings.run_dir);
+    if hold.off != DrillTarget::Address
+        && let Err(error) = init.start(K3sRole::Server.service()).await
+    {
+        tracing::warn!(error = %chain(&error), "k3s was not started after a drill");
     }
 }
 
@@ -40,6 +39,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::engine::RealWorld;
     use crate::engine::testing::{Idle, Machine};
 
     const MINUTE: Duration = Duration::from_secs(60);
@@ -55,8 +55,8 @@ mod tests {
             let run_dir = &real.settings.run_dir;
             order(real, DrillTarget::K3s);
             for lasts in [true, false] {
-                real.delete_finished_drill();
-                assert_eq!(real.drill(clock::now()).is_some(), lasts);
+                delete_if_finished(&real.settings);
+                assert_eq!(read(&real.settings, clock::now()).is_some(), lasts);
                 assert_eq!(requests::path::<DrillRequest>(run_dir).exists(), lasts);
                 tokio::time::sleep(2 * MINUTE).await;
             }
@@ -73,8 +73,8 @@ mod tests {
                 if let Some(off) = off {
                     order(real, off);
                 }
-                real.end_drill().await;
-                assert_eq!(real.drill(clock::now()), None);
+                end(&real.settings, real.k3s.init.as_ref()).await;
+                assert_eq!(read(&real.settings, clock::now()), None);
             });
             assert_eq!(machine.effects().iter().any(|call| call.starts_with("run systemctl start")), starts);
         }

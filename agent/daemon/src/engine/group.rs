@@ -4,7 +4,6 @@
 //!
 //! It also writes this machine's provider ID for k3s, and holds the state of the settings and neighbour checks.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -24,7 +23,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 use super::neighbours::NeighbourCheck;
-use super::settings_check::SettingsCheck;
+use super::settings_check::SettingsChecker;
 use super::tasks::{Output, Probe, Sensor};
 
 /// The node ID under which this machine has arrived. A file that was copied from another machine does not match.
@@ -59,9 +58,7 @@ pub(super) struct Group {
     has_cloud: bool,
     answers: watch::Sender<Answers>,
     link: Probe<CloudLink>,
-    pub(super) settings_check: Probe<SettingsCheck>,
-    /// The server that the settings check asks about its password. An instance refresh may replace that server.
-    pub(super) password_server: watch::Sender<Option<IpAddr>>,
+    pub(super) settings_check: SettingsChecker,
     pub(super) neighbours: NeighbourCheck,
 }
 
@@ -79,8 +76,7 @@ impl Group {
             has_cloud: !settings.discovery.clouds.is_empty(),
             answers: watch::Sender::default(),
             link: Probe::new(wake),
-            settings_check: Probe::new(wake),
-            password_server: watch::Sender::default(),
+            settings_check: SettingsChecker::new(wake),
             neighbours: NeighbourCheck::default(),
         }
     }
@@ -89,7 +85,7 @@ impl Group {
         let seen = self.link.get(now).group;
         GroupSeen {
             is_new: !self.is_arrival_saved,
-            settings_check: self.settings_check.get(now),
+            settings_check: self.settings_check.probe.get(now),
             neighbours: self.neighbours.found.clone(),
             ..seen.unwrap_or_else(|| GroupSeen { awaits_metadata: self.has_cloud, ..GroupSeen::default() })
         }
@@ -306,7 +302,7 @@ mod tests {
 
         ours.discovery.clouds = vec![cloud()];
         let mut group = Group::new(&ours, &id(1), &Arc::default());
-        group.settings_check.output.publish(CheckResult::Passed);
+        group.settings_check.probe.output.publish(CheckResult::Passed);
         group.neighbours.found = Neighbours::Unknown;
         let seen = group.read(Instant::ZERO);
         assert!(seen.awaits_metadata);

@@ -2,10 +2,14 @@
 
 use std::sync::{Arc, Mutex};
 
+use muster_core::decide::Observed;
 use muster_core::decide::change::Check;
+use muster_core::k3s::K3sRole;
+use muster_core::ledger::Data;
 use muster_core::types::{Instant, lock};
 use tokio::sync::Notify;
 
+use super::k3s::K3s;
 use super::report::nodes::NodeSensor;
 use super::report::out_of_memory::{K3sDeaths, ShortageCheck};
 use super::report::vitals::VitalsSensor;
@@ -30,6 +34,15 @@ impl Health {
             workload_check: Job::default(),
             stuck_pod: Arc::default(),
         }
+    }
+
+    pub(super) fn watch_memory(&mut self, seen: &Observed, k3s: &K3s) {
+        let init = k3s.init.kind();
+        self.memory_shortage.run_if(seen.record.data != Data::None, || ShortageCheck::new(init));
+
+        let role = seen.record.role().and_then(K3sRole::of);
+        let unit = k3s.facts().zip(role).and_then(|(facts, role)| facts.unit(role).yes());
+        self.k3s_deaths.record(seen.now, unit, &self.memory_shortage.get(seen.now));
     }
 
     /// The UID of the newest pod that did not start here, by the last check of the workloads.

@@ -13,6 +13,7 @@ mod database;
 pub mod drill;
 pub mod driver;
 mod drivers;
+mod etcd_log;
 mod group;
 mod heal;
 mod health;
@@ -95,8 +96,8 @@ pub struct RealWorld {
     database: database::Database,
     backups: store_search::BackupStore,
     reset: recover::Reset,
-    adoption_work: adopt::LastAdoptionResult,
-    sqlite_job: tasks::Job<anyhow::Result<()>>,
+    etcd_log: etcd_log::EtcdLog,
+    adoption: adopt::AdoptionWork,
     survey: heal::survey::Survey,
     instances: heal::instances::Instances,
     pollers: tasks::Probe<heal::pollers::PollerSensor>,
@@ -110,7 +111,7 @@ impl RealWorld {
         self.finish_migration_before_exit().await;
         self.k3s.last_run.stop_watching();
         drop(self.request_watch.take());
-        self.end_drill().await;
+        drill::end(&self.settings, self.k3s.init.as_ref()).await;
         let is_rebooting = self.peers.listener.is_rebooting();
         drop(self.peers.discovery);
         self.drivers.shut_down(is_rebooting).await;
@@ -277,7 +278,7 @@ impl World for RealWorld {
         self.peers.is_outdated
             || self.drivers.is_outdated()
             || self.reporter.needs_restart(&record)
-            || self.has_better_address(&record)
+            || address_watch::has_better_address(&self.node, &self.settings, &record)
             || self.address_watch.needs_restart()
     }
 }

@@ -5,14 +5,16 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::config::Settings;
 use muster_core::decide::group::Neighbours;
 use muster_core::decide::{Observed, tasks};
 use muster_core::types::{Instant, server_url};
+use muster_discovery::Discovery;
 use muster_k3s::supervisor::SupervisorApi;
 use muster_sys::edge::http::Http;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use super::RealWorld;
 use super::tasks::Job;
 
 const ASK_INTERVAL: Duration = Duration::from_secs(5);
@@ -25,35 +27,39 @@ pub(super) struct NeighbourCheck {
     asked_at: Option<Instant>,
 }
 
-impl RealWorld {
-    pub(super) fn update_neighbour_check(&mut self, seen: &Observed) {
-        let check = &mut self.group.neighbours;
-        if !tasks::asks_neighbours(seen, &self.settings) {
-            *check = NeighbourCheck::default();
+impl NeighbourCheck {
+    pub(super) fn update(
+        &mut self,
+        seen: &Observed,
+        settings: &Settings,
+        discovery: &Discovery,
+        http: &Arc<Http>,
+        wake: &Arc<Notify>,
+    ) {
+        if !tasks::asks_neighbours(seen, settings) {
+            *self = Self::default();
             return;
         }
 
-        if let Some(found) = check.job.poll() {
-            check.found = found;
-            self.wake.notify_one();
+        if let Some(found) = self.job.poll() {
+            self.found = found;
+            wake.notify_one();
         }
-        if check.job.is_pending() || check.asked_at.is_some_and(|at| seen.now < at + ASK_INTERVAL) {
+        if self.job.is_pending() || self.asked_at.is_some_and(|at| seen.now < at + ASK_INTERVAL) {
             return;
         }
 
-        let mut unknown_addresses = self.peers.discovery.list_cloud_addresses();
+        let mut unknown_addresses = discovery.list_cloud_addresses();
         unknown_addresses.retain(|address| !seen.has_peer_at(*address));
-        if check.asked_at.is_none() {
+        if self.asked_at.is_none() {
             if unknown_addresses.is_empty() {
                 return;
             }
             // Until the first probe ends, any of these machines may be a server.
-            check.found = Neighbours::Unknown;
+            self.found = Neighbours::Unknown;
         }
-        check.asked_at = Some(seen.now);
-        check
-            .job
-            .begin(&self.wake, find_server(Arc::clone(&self.http), unknown_addresses, check.found.clone()));
+        self.asked_at = Some(seen.now);
+        self.job.begin(wake, find_server(Arc::clone(http), unknown_addresses, self.found.clone()));
     }
 }
 

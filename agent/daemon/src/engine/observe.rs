@@ -29,7 +29,7 @@ impl RealWorld {
 
         self.follow_host_name(&record);
         self.reload_k3s_file_if_edited();
-        self.watch_address(now);
+        self.address_watch.check(now, &self.node, &self.settings);
         let k3s = self.refresh_k3s(now, &record, &peers).await;
         let host = self.refresh_host(now, &peers, &record);
 
@@ -47,7 +47,7 @@ impl RealWorld {
         let heal = self.read_healing(now, &record, &peers, &k3s, requests).await;
         let restart = self.read_restarts(now, &record);
         let trial = self.read_trial();
-        let restore = self.read_restore(&record).await;
+        let restore = self.reset.read(&record, &self.k3s).await;
         let (drivers, context) = self.split_off_drivers();
         let features = drivers.read(Tick { now, record: &record, peers: &peers, k3s: &k3s }, context).await;
         Readings {
@@ -227,7 +227,7 @@ impl RealWorld {
             recover,
             fold,
             unreadable_request,
-            drill: self.drill(now),
+            drill: super::drill::read(&self.settings, now),
             notice: if self.settings.healing.leaves_on_notice { notice } else { None },
         }
     }

@@ -1,5 +1,4 @@
-//! Runs k3s's reset of etcd, either to recover from a lost quorum or to restore a backup. Also reads from
-//! etcd's files how far a member without a quorum has got.
+//! Runs k3s's reset of etcd, either to recover from a lost quorum or to restore a backup.
 //!
 //! As a child process of Muster, the reset would share Muster's sandbox and die with it, so it runs as a service
 //! of its own, with a time limit. Its log and its files tell whether it succeeded, never its exit code.
@@ -9,20 +8,18 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_backup::snapshot;
 use muster_config::Flags;
 use muster_core::config::K3sSettings;
 use muster_core::control_loop::Outcome;
-use muster_core::decide::recover::ResetSeen;
-use muster_core::decide::recover::RestoreSeen;
-use muster_core::decide::{Binary, K3sSeen, K3sWanted, tasks};
-use muster_core::gossip::{PeerView, Role};
+use muster_core::decide::recover::{ResetSeen, RestoreSeen};
+use muster_core::decide::{Binary, K3sWanted};
+use muster_core::gossip::Role;
 use muster_core::k3s::step::check_data_compatibility;
 use muster_core::ledger::{Data, Record, RecoveryStep};
-use muster_core::types::{Instant, Known, LogEnd, MemberStatus, brief, chain, lock};
+use muster_core::types::{Instant, Known, brief, chain, lock};
 use muster_k3s::Paths;
 use muster_k3s::config::place;
-use muster_k3s::data::reset::{self, ResetFiles, unfinished, wal};
+use muster_k3s::data::reset::{self, ResetFiles, unfinished};
 use muster_sys::edge::systemd::Init;
 use muster_sys::edge::{clock, fs};
 use tokio::sync::Notify;
@@ -31,9 +28,6 @@ use tokio::task::spawn_blocking;
 use super::RealWorld;
 use super::k3s::K3s;
 use super::tasks::Job;
-
-/// How often etcd's log is read while its member does not vote.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a service may take to run after its start was ordered.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
@@ -69,14 +63,6 @@ pub(super) struct DamagedBackup {
     pub(super) cause: String,
 }
 
-/// What etcd's files show while its member does not vote.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct EtcdFiles {
-    pub(super) log_end: Option<LogEnd>,
-    pub(super) status: MemberStatus,
-    pub(super) revision: Option<u64>,
-}
-
 /// The state of a reset in progress. It is prepared in the background, because its copies may take minutes.
 #[derive(Default)]
 pub(super) struct Reset {
@@ -100,12 +86,34 @@ pub(super) struct Reset {
     damaged: BTreeSet<String>,
     /// The backup that `failure` is about.
     attempted_backup: String,
-    cached_etcd_files: Option<(Instant, EtcdFiles)>,
 }
 
 impl Reset {
     pub(super) fn new(flags: &Flags) -> Self {
         Self { flags: flags.clone(), ..Self::default() }
+    }
+
+    /// The progress of a reset that is due.
+    pub(super) async fn read(&mut self, record: &Record, k3s: &K3s) -> RestoreSeen {
+        match &record.data {
+            Data::Recovering { number, attempt, step: RecoveryStep::Resetting, .. } => RestoreSeen {
+                reset: self.poll_progress(&ResetFiles::new(&k3s.paths, *number, *attempt), k3s).await,
+                ..RestoreSeen::default()
+            },
+            Data::Provisional { ballot, restores: Some(backup) } => {
+                if self.attempted_backup != *backup {
+                    self.attempted_backup.clone_from(backup);
+                    self.failure = None;
+                }
+                RestoreSeen {
+                    reset: self.poll_progress(&restore_files(&k3s.paths, ballot.counter), k3s).await,
+                    sealed: self.sealed_backup.as_ref() == Some(backup),
+                    restorer: self.restorer.clone(),
+                    damaged_backups: self.damaged.clone(),
+                }
+            }
+            _ => RestoreSeen::default(),
+        }
     }
 
     /// Collects the result of a finished preparation, and returns whether a preparation is still running.
@@ -186,64 +194,6 @@ impl Reset {
 }
 
 impl RealWorld {
-    /// Reads how far this member's etcd has got, from its files. The result is cached, because each WAL file has
-    /// 64 MB.
-    pub(super) async fn read_etcd_log(
-        &mut self,
-        now: Instant,
-        record: &Record,
-        k3s: &K3sSeen,
-        peers: &PeerView,
-    ) -> EtcdFiles {
-        if !tasks::reads_etcd_log(record, k3s, peers) {
-            // The next reading may be of a new member's files.
-            self.reset.cached_etcd_files = None;
-            return EtcdFiles::default();
-        }
-        if let Some((read_at, files)) = self.reset.cached_etcd_files
-            && now - read_at < LOG_INTERVAL
-        {
-            return files;
-        }
-
-        let member = self.k3s.paths.data_dir.join("server/db/etcd/member");
-        let logs = member.join("wal");
-        let read = move || EtcdFiles {
-            log_end: wal::read_log_end(&logs).assume_absent("a log without an end counts as unknown"),
-            status: wal::read_member_status(&logs)
-                .assume_absent("an unread log confirms neither a vote nor a removal")
-                .unwrap_or_default(),
-            revision: snapshot::read_revision(&member.join("snap/db")).ok(),
-        };
-        let files = spawn_blocking(read).await.unwrap_or_default();
-        self.reset.cached_etcd_files = Some((clock::now(), files));
-        files
-    }
-
-    /// The progress of a reset that is due.
-    pub(super) async fn read_restore(&mut self, record: &Record) -> RestoreSeen {
-        let (reset, k3s) = (&mut self.reset, &self.k3s);
-        match &record.data {
-            Data::Recovering { number, attempt, step: RecoveryStep::Resetting, .. } => RestoreSeen {
-                reset: reset.poll_progress(&ResetFiles::new(&k3s.paths, *number, *attempt), k3s).await,
-                ..RestoreSeen::default()
-            },
-            Data::Provisional { ballot, restores: Some(backup) } => {
-                if reset.attempted_backup != *backup {
-                    reset.attempted_backup.clone_from(backup);
-                    reset.failure = None;
-                }
-                RestoreSeen {
-                    reset: reset.poll_progress(&restore_files(&k3s.paths, ballot.counter), k3s).await,
-                    sealed: reset.sealed_backup.as_ref() == Some(backup),
-                    restorer: reset.restorer.clone(),
-                    damaged_backups: reset.damaged.clone(),
-                }
-            }
-            _ => RestoreSeen::default(),
-        }
-    }
-
     /// Copies the snapshots aside, then writes and starts the reset's service.
     pub(super) fn reset_etcd(&mut self, number: u64, attempt: u32) -> anyhow::Result<Outcome> {
         let record = lock(&self.ledger).record().clone();

@@ -23,10 +23,11 @@ use muster_k3s::supervisor::SupervisorApi;
 use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::systemd::{Init, InitKind};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
-use super::RealWorld;
-use super::tasks::{Output, Sensor};
+use super::database::Database;
+use super::k3s::K3s;
+use super::tasks::{Output, Probe, Sensor};
 
 /// The delay after a failure that a mirror or an operator may fix.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
@@ -50,20 +51,38 @@ pub(super) struct SettingsCheck {
     http: Arc<Http>,
 }
 
-impl RealWorld {
+/// Runs the [`SettingsCheck`].
+pub(super) struct SettingsChecker {
+    pub(super) probe: Probe<SettingsCheck>,
+    /// The server that the check asks about its password. An instance refresh may replace that server.
+    password_server: watch::Sender<Option<IpAddr>>,
+}
+
+impl SettingsChecker {
+    pub(super) fn new(wake: &Arc<Notify>) -> Self {
+        Self { probe: Probe::new(wake), password_server: watch::Sender::new(None) }
+    }
+
     /// Starts the check in the background when it is due. It is never cancelled here, because it would then leave
     /// its sandbox behind.
-    pub(super) fn update_settings_check(&mut self, seen: &Observed) {
+    pub(super) fn update(
+        &mut self,
+        seen: &Observed,
+        settings: &Settings,
+        k3s: &K3s,
+        database: &Database,
+        http: &Arc<Http>,
+    ) {
         let Some(certificate) = &seen.record.certificate else { return };
         if !seen.record.is_member() || seen.k3s.ready != Known::Yes(true) {
             return;
         }
-        let due = list_due_checks(seen, &self.settings);
-        self.group.password_server.send_replace(due.and_then(|due| due.password));
+        let due = list_due_checks(seen, settings);
+        self.password_server.send_replace(due.and_then(|due| due.password));
         let Some(due) = due else { return };
 
-        self.group.settings_check.run_if(/* wanted */ true, || {
-            let stored = revision::FILE.read(&self.settings.state_dir);
+        self.probe.run(|| {
+            let stored = revision::FILE.read(&settings.state_dir);
             let stored = stored.assume_absent("with a damaged file, the settings would not have loaded");
             let revision = stored.as_ref().map(Revisions::in_force);
             SettingsCheck {
@@ -71,14 +90,14 @@ impl RealWorld {
                 flags_failure: None,
                 rehearsal_attempts: 0,
                 started_at: clock::now(),
-                password_server: self.group.password_server.subscribe(),
-                rehearsal: Rehearsal::of(&self.settings, &revision.cloned().unwrap_or_default()),
-                settings: self.settings.clone(),
-                ca: self.k3s.token_ca(&certificate.ca_hash),
+                password_server: self.password_server.subscribe(),
+                rehearsal: Rehearsal::of(settings, &revision.cloned().unwrap_or_default()),
+                settings: settings.clone(),
+                ca: k3s.token_ca(&certificate.ca_hash),
                 cluster: certificate.cluster_id.clone(),
-                database_token: self.database.token.clone(),
-                init: Arc::clone(&self.k3s.init),
-                http: Arc::clone(&self.http),
+                database_token: database.token.clone(),
+                init: Arc::clone(&k3s.init),
+                http: Arc::clone(http),
             }
         });
     }

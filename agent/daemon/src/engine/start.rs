@@ -23,7 +23,7 @@ use muster_sys::edge::systemd::{self, Init};
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
-use self::address::{INTERFACE_TIMEOUT, choose_address, explain_no_address};
+use self::address::{Interfaces, choose_address, explain_no_address};
 use self::gossip::{discover, network, start_gossip};
 use self::ledger::{open_ledger, signer};
 use self::name::choose_name;
@@ -45,7 +45,6 @@ use super::report::decisions::Decisions;
 use super::report::reporter::Reporter;
 use super::report::status_endpoint::StatusEndpoint;
 use super::store_search::BackupStore;
-use super::tasks::Job;
 use super::{RealWorld, SharedLedger, host, requests};
 
 pub use self::address::{append_setting_origins, node_address};
@@ -64,8 +63,7 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
     let peer_hints = spawn_blocking(move || find_peer_hints(&settings_copy))
         .await
         .map_err(|error| explain_no_address(&AddressError::Unreadable(error.to_string())))?;
-    let is_booting = clock::since_boot() < INTERFACE_TIMEOUT;
-    let chosen = choose_address(settings, &peer_hints, is_booting);
+    let chosen = choose_address(settings, &peer_hints, Interfaces::now());
     let chosen = chosen.map_err(|error| explain_no_address(&error))?;
     tracing::info!(address = %chosen, "node address");
     let init = match systemd::detect() {
@@ -155,8 +153,8 @@ pub(super) async fn assemble(
         database: Database::new(settings, k3s.passwords.server.clone(), &wake),
         backups: BackupStore::new(settings, &http, &wake),
         reset: Reset::new(flags),
-        adoption_work: super::adopt::assume_interrupted_copy(),
-        sqlite_job: Job::default(),
+        etcd_log: Default::default(),
+        adoption: Default::default(),
         survey: Survey::new(&wake),
         instances: super::heal::instances::Instances::new(&wake),
         pollers: super::tasks::Probe::new(&wake),

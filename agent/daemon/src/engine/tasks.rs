@@ -185,6 +185,11 @@ impl<S: Sensor> Probe<S> {
         }
     }
 
+    /// Starts the sensor, unless it runs.
+    pub fn run(&mut self, sensor: impl FnOnce() -> S) {
+        self.run_if(true, sensor);
+    }
+
     pub fn is_running(&self) -> bool {
         self.task.is_some()
     }

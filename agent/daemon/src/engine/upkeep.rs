@@ -41,7 +41,7 @@ impl RealWorld {
         for feature_request in &self.drivers.list.requests {
             (feature_request.delete_expired)(&self.settings.state_dir, &seen.record);
         }
-        self.delete_finished_drill();
+        super::drill::delete_if_finished(&self.settings);
         // An order from `muster remove` arrives in gossip or on this machine's Node, and becomes a request to leave.
         if seen.peers.removed.contains(&self.node.id)
             && let Err(error) = super::heal::leave_order::obey_removal(&self.settings.state_dir)
@@ -81,7 +81,7 @@ impl RealWorld {
         let has_pollers =
             seen.record.is_member_server() && ReadyPoller::list(&view.borrow()).next().is_some();
         self.pollers.run_if(has_pollers, || PollerSensor::new(surveyor.clone().into(), view.clone()));
-        self.watch_memory(seen);
+        self.health.watch_memory(seen, &self.k3s);
         self.peers.listener.set_removed_addresses(seen.peers.list_removed_addresses());
         self.survey.run_if(tasks::surveys(seen), surveyor, survey_input);
         self.instances.look_up(instances_to_look_up(seen), &self.settings.discovery.clouds);
@@ -96,8 +96,8 @@ impl RealWorld {
         if seen.record.certificate.is_none() {
             self.peers.greet_refusers(self.settings.gossip_port);
         }
-        self.update_settings_check(seen);
-        self.update_neighbour_check(seen);
+        self.group.settings_check.update(seen, &self.settings, &self.k3s, &self.database, &self.http);
+        self.group.neighbours.update(seen, &self.settings, &self.peers.discovery, &self.http, &self.wake);
         self.k3s.follow_suppliers(seen, &self.settings);
         self.database.run_if(tasks::inspects_database(&seen.record, &self.settings));
     }

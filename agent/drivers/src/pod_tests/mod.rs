@@ -168,7 +168,7 @@ impl PodTestDriver {
             self.peers.send_replace(wanted);
         }
 
-        self.network.run_if(true, || Prober {
+        self.network.run(|| Prober {
             reader,
             init: context.k3s().init.kind(),
             node: context.node.name.clone(),

@@ -211,7 +211,7 @@ impl Driver for PruningDriver {
             self.branch.clone_from(&branch);
         }
         if let Some(branch) = branch {
-            self.probe.run_if(true, || Pruner { paths: context.k3s().paths.clone(), branch });
+            self.probe.run(|| Pruner { paths: context.k3s().paths.clone(), branch });
         }
     }
 

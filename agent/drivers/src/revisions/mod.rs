@@ -333,7 +333,7 @@ impl RevisionDriver {
             return;
         }
 
-        self.image.run_if(true, || ImageRelease(context.settings.k3s.clone()));
+        self.image.run(|| ImageRelease(context.settings.k3s.clone()));
         self.keeper.claim.image_release = self.image.output.peek(Clone::clone);
     }
 

@@ -52,7 +52,7 @@ impl RealWorld {
         requests: Requests,
     ) -> HealReadings {
         self.k3s.check_certificates(now);
-        let etcd = self.read_etcd_log(now, record, k3s, peers).await;
+        let etcd = self.etcd_log.read(&self.k3s.paths.data_dir, now, record, k3s, peers).await;
         let senders = self.peers.gossip.recent_senders();
         // Peers that gossip calls live, although no datagram of theirs has arrived here lately.
         let unproven_addresses = peers.live().map(|claim| claim.address).filter(|at| !senders.contains(at));

@@ -130,9 +130,9 @@ impl Host {
         self.ports.run_if(prepared, || PortSensor::new(settings, wanted, self.view.clone()));
         self.hazards.run_if(prepared, || HazardSensor::new(settings, wanted));
         let Some(measurements) = &self.measurements else { return };
-        self.clock.run_if(true, || ClockSensor::new(settings.host.limits));
-        self.disk.run_if(true, || DiskSensor::new(settings, measurements));
-        self.paths.run_if(true, || PathSensor::new(self.view.clone()));
+        self.clock.run(|| ClockSensor::new(settings.host.limits));
+        self.disk.run(|| DiskSensor::new(settings, measurements));
+        self.paths.run(|| PathSensor::new(self.view.clone()));
     }
 
     /// The result of the last pass. The host counts as prepared only for the release of that pass.

@@ -210,7 +210,7 @@ impl K3s {
     /// Starts the background check, unless it already runs.
     fn run_file_check(&mut self, scope: Scope) {
         let paths = &self.paths;
-        self.file_check.run_if(/* wanted */ true, || FileCheck {
+        self.file_check.run(|| FileCheck {
             paths: paths.clone(),
             scope,
             last: DamageSeen::default(),

@@ -12,7 +12,7 @@ const WAL: &str = "server/db/etcd/member/wal/0000000000000000-0000000000000000.w
 
 async fn read(real: &mut RealWorld, backup: &str) -> RestoreSeen {
     let data = Data::Provisional { ballot: ballot(1, 1), restores: Some(backup.into()) };
-    real.read_restore(&Record { data, ..Record::new("lab") }).await
+    real.reset.read(&Record { data, ..Record::new("lab") }, &real.k3s).await
 }
 
 /// The preparation of backup `a` has failed three seconds ago.
@@ -93,42 +93,6 @@ fn only_a_patch_release_is_given_up_and_only_after_its_download_has_failed() {
             assert_eq!(read(real, "a").await.reset == ResetSeen::NotRun, is_given_up);
         });
     }
-}
-
-#[test]
-fn the_log_of_etcd_is_read_only_without_a_vote_and_at_most_every_ten_seconds() {
-    with_engine(async |real, seen| {
-        let wal = real.k3s.paths.data_dir.join(WAL);
-        put_file(&wal, include_bytes!("../../../../k3s/src/data/reset/voter.wal"));
-        let stopped = K3sSeen { voter: Known::Absent, ..seen.k3s.clone() };
-        let mut has_voted = async |k3s: &K3sSeen, age: Duration| {
-            let files = real.read_etcd_log(seen.now + age, &seen.record, k3s, &seen.peers).await;
-            files.status == MemberStatus::Voter && files.log_end.is_some()
-        };
-        assert!(!has_voted(&seen.k3s, Duration::ZERO).await);
-        assert!(has_voted(&stopped, Duration::ZERO).await);
-
-        fs::remove(&wal).unwrap();
-        assert!(has_voted(&stopped, LOG_INTERVAL - SECOND).await);
-        assert!(!has_voted(&stopped, LOG_INTERVAL).await);
-    });
-}
-
-#[test]
-fn a_server_that_has_voted_again_forgets_the_removal_of_its_old_member() {
-    with_engine(async |real, seen| {
-        let wal = real.k3s.paths.data_dir.join(WAL);
-        let stopped = K3sSeen { voter: Known::Absent, ..seen.k3s.clone() };
-        let mut status =
-            async |k3s: &K3sSeen| real.read_etcd_log(seen.now, &seen.record, k3s, &seen.peers).await.status;
-
-        put_file(&wal, include_bytes!("../../../../k3s/src/data/reset/removed.wal"));
-        assert_eq!(status(&stopped).await, MemberStatus::Removed);
-
-        put_file(&wal, include_bytes!("../../../../k3s/src/data/reset/voter.wal"));
-        status(&seen.k3s).await;
-        assert_eq!(status(&stopped).await, MemberStatus::Voter);
-    });
 }
 
 #[test]

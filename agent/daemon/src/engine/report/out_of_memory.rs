@@ -3,15 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use muster_core::decide::Observed;
-use muster_core::k3s::K3sRole;
-use muster_core::ledger::Data;
 use muster_core::status::StatusOutOfMemory;
 use muster_core::types::Instant;
 use muster_sys::edge::systemd::{InitKind, UnitState};
 use muster_sys::edge::{clock, exec, fs};
 
-use crate::engine::RealWorld;
 use crate::engine::tasks::{Output, Sensor};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -147,17 +143,6 @@ impl K3sDeaths {
 
         let seconds = (now - latest_at).as_secs();
         Some(StatusOutOfMemory { seconds, victim, has_k3s_died: crashed_at.is_some() })
-    }
-}
-
-impl RealWorld {
-    pub(in crate::engine) fn watch_memory(&mut self, seen: &Observed) {
-        let init = self.k3s.init.kind();
-        self.health.memory_shortage.run_if(seen.record.data != Data::None, || ShortageCheck::new(init));
-
-        let role = seen.record.role().and_then(K3sRole::of);
-        let unit = self.k3s.facts().zip(role).and_then(|(facts, role)| facts.unit(role).yes());
-        self.health.k3s_deaths.record(seen.now, unit, &self.health.memory_shortage.get(seen.now));
     }
 }
 

@@ -5,6 +5,7 @@ use muster_core::founding::testing::certificate;
 use muster_sys::edge::http::HttpResponse;
 
 use super::*;
+use crate::engine::RealWorld;
 use crate::engine::tasks::Probe;
 use crate::engine::testing::{Idle, Machine, Outside, Request, build_database, reply, with_engine};
 

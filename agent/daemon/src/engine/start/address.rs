@@ -7,18 +7,18 @@ use muster_config::ShownSetting;
 use muster_core::config::{FoundingMode, Seed, Settings};
 use muster_core::decide::standstill::ADD_A_ROUTE;
 use muster_core::k3s::ConfigFile;
-use muster_core::ledger::{Data, Record};
+use muster_core::ledger::Data;
 use muster_core::types::{Rule, Why};
+use muster_sys::edge::clock;
 use muster_sys::edge::net::netif;
 use muster_sys::edge::net::netif::AddressError;
 
 use super::peer_hints::find_peer_hints;
 use super::saved::{read_generated_config, read_operators_config};
 use crate::adopt::settings::ADDRESSES;
-use crate::engine::RealWorld;
 
 /// By this time after boot, every expected interface is up.
-pub(super) const INTERFACE_TIMEOUT: Duration = Duration::from_secs(60);
+const INTERFACE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn explain_no_address(error: &AddressError) -> Why {
     let (rule, next) = match error {
@@ -51,23 +51,27 @@ pub fn append_setting_origins(error: &str, shown: &[ShownSetting]) -> String {
 /// The node's address under these settings, as `muster run` and `muster doctor` choose it. Waits some seconds
 /// at most for names to resolve.
 pub fn node_address(settings: &Settings) -> Result<netif::Choice, AddressError> {
-    choose_address(settings, &find_peer_hints(settings), /* booting */ false)
+    choose_address(settings, &find_peer_hints(settings), Interfaces::Settled)
 }
 
-impl RealWorld {
-    /// Whether Muster must restart with another address, as when a private network or a VPN comes up late.
-    /// A machine that is in a cluster, or is creating one, keeps its address for as long as it has it.
-    pub(in crate::engine) fn has_better_address(&self, record: &Record) -> bool {
-        record.is_new()
-            && choose_address(&self.settings, &self.node.peers, /* booting */ false)
-                .is_ok_and(|choice| (choice.ip, choice.second) != (self.node.address, self.node.second))
+/// Whether more interfaces may still come up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::engine) enum Interfaces {
+    /// The choice fails while a better one may still appear.
+    ComingUp,
+    Settled,
+}
+
+impl Interfaces {
+    pub(super) fn now() -> Self {
+        if clock::since_boot() < INTERFACE_TIMEOUT { Self::ComingUp } else { Self::Settled }
     }
 }
 
 pub(in crate::engine) fn choose_address(
     settings: &Settings,
     peers: &netif::PeerHints,
-    booting: bool,
+    interfaces: Interfaces,
 ) -> Result<netif::Choice, AddressError> {
     let used_by_k3s = read_configured_addresses(settings);
     let operators_addresses =
@@ -85,7 +89,7 @@ pub(in crate::engine) fn choose_address(
         is_dual_stack: settings.k3s.cluster_cidr.contains(','),
         floating: settings.floating_address,
     };
-    netif::node_address(wanted, peers, booting)
+    netif::node_address(wanted, peers, interfaces == Interfaces::ComingUp)
 }
 
 /// The addresses with which Muster has set k3s up on this machine, if it has. They are kept, because a member that
