@@ -64,8 +64,6 @@ pub struct NodeInfo {
     pub has_attached_volumes: bool,
     /// Whether orders were left out of its labels and annotations, because an agent could have written them.
     pub has_ignored_orders: bool,
-    /// Whether one of the ignored orders is the order to become a server.
-    pub has_ignored_promotion: bool,
 }
 
 /// `Taint` does not derive it, although it has only texts and a time.
@@ -161,7 +159,6 @@ impl From<Node> for NodeInfo {
             annotations: annotations.into_iter().filter(|(key, _)| is_used_annotation(key)).collect(),
             labels,
             has_ignored_orders: false,
-            has_ignored_promotion: false,
         }
     }
 }

@@ -187,7 +187,7 @@ impl<'a> NodeUpdate<'a> {
         Self { node, record, wanted, flags, zone, is_incomplete }
     }
 
-    /// The update for a new server that Muster 0.7.0 may have promoted without leaving a record. Its Node may then
+    /// The update for a new server that may have been promoted before its Node got a record. The Node may then
     /// still have the taints of an agent. `None` if the Node has a record.
     pub fn for_promoted(node: &'a NodeInfo, pools: &Pools, k3s: &K3sSettings) -> Option<Self> {
         if Applied::read(node).is_some() {

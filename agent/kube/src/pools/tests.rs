@@ -158,7 +158,7 @@ fn a_weakened_taint_is_completed_once_no_pod_objects_and_goes_with_its_setting()
 }
 
 #[test]
-fn a_server_that_the_previous_release_has_promoted_exchanges_its_taints() {
+fn a_server_that_was_promoted_without_a_record_exchanges_its_taints() {
     let mut k3s = settings(&[]).k3s;
     k3s.agent_config.insert("node-taint+".into(), json!("spot:NoExecute"));
     let mut node = register(

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
-use muster_core::decide::heal::Order;
 use muster_core::types::labels::{DESTROYED, ORDER};
 use muster_core::types::{Known, chain, try_yes};
 use serde_json::json;
@@ -61,7 +60,6 @@ impl Orders {
 fn ignore_orders(node: &mut NodeInfo) {
     let orders = Orders::of(node);
     node.has_ignored_orders = !orders.is_empty();
-    node.has_ignored_promotion = node.labels.get(ORDER).is_some_and(|word| word == Order::Server.word());
     node.labels.retain(|key, _| !orders.labels.contains(&key.as_str()));
     node.annotations.retain(|key, _| !orders.annotations.contains(&key.as_str()));
 }

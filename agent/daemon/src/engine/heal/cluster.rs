@@ -137,7 +137,7 @@ impl RealWorld {
         let api = surveyor.kube().required(NO_ADMIN_CERT)?;
         let edit = async {
             let node = api.node(&self.node.name).await.required("this server has no Node yet")?;
-            // At the first marking, remove an agent's taints that a promotion by an older Muster left behind.
+            // At the first marking, remove an agent's taints that no record of the Node lists.
             if !node.annotations.contains_key(IDENTITY)
                 && let Some(update) =
                     NodeUpdate::for_promoted(&node, &self.settings.pools, &self.settings.k3s)

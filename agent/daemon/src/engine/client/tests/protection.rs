@@ -39,18 +39,9 @@ fn orders_are_left_out_unless_the_policy_is_in_force_and_unknown_while_the_api_f
         build_cluster(status, message, json!({ "metadata": metadata })).call_api(async |api| {
             let listed = api.nodes("zone").await.ok().map(|mut nodes| nodes.remove(0));
             assert_eq!(api.node("node2").await.yes(), listed.as_ref());
-            let found = listed.map(|node| {
-                (
-                    node.labels.len(),
-                    node.annotations.len(),
-                    node.has_ignored_orders,
-                    node.has_ignored_promotion,
-                )
-            });
-            assert_eq!(
-                found,
-                counts.map(|counts| if counts { (3, 2, false, false) } else { (1, 1, true, true) })
-            );
+            let found =
+                listed.map(|node| (node.labels.len(), node.annotations.len(), node.has_ignored_orders));
+            assert_eq!(found, counts.map(|counts| if counts { (3, 2, false) } else { (1, 1, true) }));
         });
     }
 }
