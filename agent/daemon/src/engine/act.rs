@@ -101,10 +101,12 @@ impl RealWorld {
             }
             Act::Mark => self.mark_own_node().await?,
             Act::RecordInstance { instance } => self.record_instance(&instance).await?,
-            Act::Heal { remedy, why } => match self.check_protection(&remedy).await {
-                Ok(()) => self.heal(remedy, &why).await,
-                Err(error) => Outcome::failed(error),
-            },
+            Act::Heal { remedy, why } => {
+                match super::heal::protection::check(&self.surveyor(), &self.node.name, &remedy).await {
+                    Ok(()) => self.heal(remedy, &why).await,
+                    Err(error) => Outcome::failed(error),
+                }
+            }
             Act::ResetEtcd { number, attempt } => self.reset_etcd(number, attempt)?,
             Act::Restore { backup, ballot, terms } => self.restore(backup, ballot, *terms)?,
             Act::Seal { backup, folder } => self.finalize_restore_right(&backup, folder.as_deref()).await,

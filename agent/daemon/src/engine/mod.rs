@@ -1,8 +1,9 @@
 //! Implements `World`, the control loop's interface to the outside, for a real machine: the ledger on disk,
 //! gossip on the network, and k3s through the init system.
 //!
-//! [`RealWorld`] owns everything. `observe` reads, `act` performs steps, `tasks` lists and runs the background
-//! work, and `start` builds it all from the configuration. The features come in through `driver`.
+//! [`RealWorld`] owns the engine's parts, and connects them for each phase of a tick: `observe` reads, `upkeep` runs
+//! the background work, and `act` performs steps. A part gets what it needs as arguments, so only an act that spans
+//! several parts is a method of `RealWorld`. `start` builds it all, and the features come in through `driver`.
 
 mod act;
 mod address_watch;
@@ -98,9 +99,7 @@ pub struct RealWorld {
     reset: recover::Reset,
     etcd_log: etcd_log::EtcdLog,
     adoption: adopt::AdoptionWork,
-    survey: heal::survey::Survey,
-    instances: heal::instances::Instances,
-    pollers: tasks::Probe<heal::pollers::PollerSensor>,
+    healing: heal::sensors::HealSensors,
     drivers: drivers::Drivers,
     reporter: report::reporter::Reporter,
 }
@@ -117,9 +116,8 @@ impl RealWorld {
         self.drivers.shut_down(is_rebooting).await;
         drop(self.backups);
         drop(self.peers.listener);
-        self.survey.stop();
+        self.healing.stop();
         self.health.vitals.stop();
-        self.pollers.stop();
         self.database.stop();
         self.peers.gossip.shutdown().await;
     }

@@ -46,7 +46,7 @@ impl RealWorld {
         let adoption = self.read_adoption(&record, adoption_request);
         let heal = self.read_healing(now, &record, &peers, &k3s, requests).await;
         let restart = self.read_restarts(now, &record);
-        let trial = self.read_trial();
+        let trial = self.health.read_trial(&self.k3s, &self.settings);
         let restore = self.reset.read(&record, &self.k3s).await;
         let (drivers, context) = self.split_off_drivers();
         let features = drivers.read(Tick { now, record: &record, peers: &peers, k3s: &k3s }, context).await;

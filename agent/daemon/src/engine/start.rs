@@ -31,7 +31,7 @@ use self::peer_hints::find_peer_hints;
 use super::database::Database;
 use super::driver::Launch;
 use super::drivers::{DriverList, Drivers};
-use super::heal::survey::Survey;
+use super::heal::sensors::HealSensors;
 use super::health::Health;
 use super::host::duplicates::Duplicates;
 use super::k3s::K3s;
@@ -155,9 +155,7 @@ pub(super) async fn assemble(
         reset: Reset::new(flags),
         etcd_log: Default::default(),
         adoption: Default::default(),
-        survey: Survey::new(&wake),
-        instances: super::heal::instances::Instances::new(&wake),
-        pollers: super::tasks::Probe::new(&wake),
+        healing: HealSensors::new(&wake),
         drivers: Drivers::default(),
         reporter: Reporter::new(&settings.run_dir, started, Arc::clone(&status_endpoint), decisions),
         k3s,

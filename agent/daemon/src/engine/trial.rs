@@ -3,8 +3,9 @@
 
 use std::collections::BTreeSet;
 
+use muster_core::config::Settings;
 use muster_core::decide::change::Check;
-use muster_core::decide::{Observed, TrialReading};
+use muster_core::decide::{Memory, Observed, TrialReading};
 use muster_core::k3s::K3sRole;
 use muster_core::types::{Unread, chain, lock};
 use muster_k3s::service::end_pods::GracePeriods;
@@ -12,43 +13,50 @@ use muster_kube::workloads;
 use muster_sys::edge::clock;
 use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
 
-use crate::engine::RealWorld;
 use crate::engine::heal::survey::Surveyor;
+use crate::engine::health::Health;
+use crate::engine::k3s::K3s;
 
 /// The file in the state directory with the workloads that ran at the last check outside a trial. It is read
 /// at every check, because an operator may delete it.
 pub const RUNNING_WORKLOADS: StateFile<BTreeSet<String>> = StateFile::json("k3s-working.json", LEARNED_AGAIN);
 
-impl RealWorld {
+impl Health {
     /// Collects the facts for a trial. It takes the result of a finished check, so each result is returned only once.
-    pub(crate) fn read_trial(&mut self) -> TrialReading {
-        let node = self.k3s.facts().and_then(|facts| facts.endpoints.yes()?.node.yes());
-        let read_saved_workloads = || RUNNING_WORKLOADS.read(&self.settings.state_dir);
-        let check = self.health.workload_check.poll().map(|check| (check, read_saved_workloads()));
+    pub(super) fn read_trial(&mut self, k3s: &K3s, settings: &Settings) -> TrialReading {
+        let node = k3s.facts().and_then(|facts| facts.endpoints.yes()?.node.yes());
+        let read_saved_workloads = || RUNNING_WORKLOADS.read(&settings.state_dir);
+        let check = self.workload_check.poll().map(|check| (check, read_saved_workloads()));
         TrialReading {
             kubelet_release: node.and_then(|node| node.kubelet_version.clone()),
             check,
-            untested_settings: self.k3s.last_good.find_untested_settings(),
-            settings_version: self.k3s.last_good.written.version(),
+            untested_settings: k3s.last_good.find_untested_settings(),
+            settings_version: k3s.last_good.written.version(),
         }
     }
 
     /// Saves the list of running workloads if it has changed, and starts the next check if one is due.
-    pub(crate) fn update_trial(&mut self, seen: &Observed) {
-        if let Some(running_workloads) = self.memory.unsaved_workloads.take()
-            && let Err(error) = RUNNING_WORKLOADS.replace(&self.settings.state_dir, &running_workloads)
+    pub(super) fn update_trial(
+        &mut self,
+        seen: &Observed,
+        memory: &mut Memory,
+        settings: &Settings,
+        surveyor: &Surveyor,
+    ) {
+        if let Some(running_workloads) = memory.unsaved_workloads.take()
+            && let Err(error) = RUNNING_WORKLOADS.replace(&settings.state_dir, &running_workloads)
         {
             tracing::warn!(error = %chain(&error), "the list of running workloads could not be saved; tried again");
         }
-        if self.health.workload_check.is_pending() || !self.memory.wants_check(seen.now) {
+        if self.workload_check.is_pending() || !memory.wants_check(seen.now) {
             return;
         }
         let role = if seen.record.is_member_server() { K3sRole::Server } else { K3sRole::Agent };
-        let kube_client = Surveyor { role, ..self.surveyor() };
-        let node = self.node.name.clone();
-        let run_dir = self.settings.run_dir.clone();
-        let stuck_pod = std::sync::Arc::clone(&self.health.stuck_pod);
-        self.health.workload_check.begin(&self.wake, async move {
+        let kube_client = Surveyor { role, ..surveyor.clone() };
+        let node = seen.node.name.clone();
+        let run_dir = settings.run_dir.clone();
+        let stuck_pod = std::sync::Arc::clone(&self.stuck_pod);
+        self.workload_check.begin(&surveyor.wake, async move {
             let began = clock::now();
             let found = match kube_client.reader().required("k3s has not written its certificates") {
                 Ok(api) => workloads::check(&api, role, &node).await.map_err(|cause| format!("{cause:#}")),

@@ -1,15 +1,11 @@
 //! The upkeep on every tick, whatever the plan: saves facts, deletes expired requests, accepts orders to leave,
 //! starts or stops the background tasks, and switches gossip's keys in a token rotation.
 
-use muster_core::decide::change::wants_turn;
-use muster_core::decide::heal::{counts_as_gone_without_node, instances_to_look_up, list_terminated_names};
-use muster_core::decide::{Observed, ReadyPoller, find_start_blocker, is_token_used_by_most_servers, tasks};
+use muster_core::decide::{Observed, find_start_blocker, is_token_used_by_most_servers, tasks};
 use muster_core::types::chain;
 use muster_k3s::service::permit;
 
 use super::RealWorld;
-use super::heal::pollers::PollerSensor;
-use super::heal::survey::SurveyInput;
 use super::report::nodes::NodeSensor;
 use super::report::vitals::VitalsSensor;
 use crate::engine::requests;
@@ -58,40 +54,15 @@ impl RealWorld {
 
     /// Starts and stops the background tasks, and tells them what they need to know.
     pub(super) fn update_tasks(&mut self, seen: &Observed) {
-        // The survey is the task that reads the cluster's state for healing. The surveyor is its API client.
         let surveyor = self.surveyor();
-        let members = seen.own_members();
-        let peers = &seen.peers.peers;
-        let terminated = list_terminated_names(peers, &seen.discovery.terminated, &seen.heal.instances);
-        let may_have_machine_without_node =
-            peers.values().any(|peer| counts_as_gone_without_node(&seen.heal, peer));
-        let survey_input = SurveyInput {
-            member_addresses: members.iter().filter_map(|member| member.address).collect(),
-            member_names: members.iter().map(|member| member.node.clone()).collect(),
-            terminated: terminated.map(str::to_owned).collect(),
-            may_have_machine_without_node,
-            has_cloud: seen.heal.instances.own.is_some(),
-            deletes_dead_agents: self.settings.healing.forget_agents_after.is_some(),
-            pod_networks: self.settings.k3s.cluster_cidr.clone(),
-            turn_wanted: wants_turn(seen),
-        };
         self.health.vitals.run_if(tasks::reads_vitals(seen), || VitalsSensor(surveyor.clone().into()));
         self.health.nodes.run_if(tasks::reads_vitals(seen), || NodeSensor(surveyor.clone().into()));
-        let view = &self.peers.view;
-        let has_pollers =
-            seen.record.is_member_server() && ReadyPoller::list(&view.borrow()).next().is_some();
-        self.pollers.run_if(has_pollers, || PollerSensor::new(surveyor.clone().into(), view.clone()));
         self.health.watch_memory(seen, &self.k3s);
         self.peers.listener.set_removed_addresses(seen.peers.list_removed_addresses());
-        self.survey.run_if(tasks::surveys(seen), surveyor, survey_input);
-        self.instances.look_up(instances_to_look_up(seen), &self.settings.discovery.clouds);
-        // Once the reason for a drain has passed, pods return, so the next change must drain this machine again.
-        if !seen.needs_own_drain() {
-            self.survey.drainer.forget_drain(&self.node.name);
-        }
+        self.health.update_trial(seen, &mut self.memory, &self.settings, &surveyor);
+        self.healing.update(seen, &self.settings, surveyor, &self.peers.view);
         self.host.run_probes(&self.settings);
         self.backups.update_search(seen, &self.settings);
-        self.update_trial(seen);
         self.k3s.check_files(seen.now, &seen.record);
         if seen.record.certificate.is_none() {
             self.peers.greet_refusers(self.settings.gossip_port);
@@ -109,7 +80,7 @@ impl RealWorld {
 
         let supplies = &mut self.drivers.supplies;
         self.k3s.use_passwords(supplies.password_id.as_deref());
-        self.survey.drainer.follow_leave(seen, &supplies.local_claims);
+        self.healing.survey.drainer.follow_leave(seen, &supplies.local_claims);
         self.reporter.warnings.append(&mut supplies.warnings);
         // Switch gossip to the new token now, before this machine announces that it uses that token.
         if let Some((sending_token, also_accepted)) = supplies.gossip_tokens.take() {

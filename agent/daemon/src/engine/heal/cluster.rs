@@ -41,7 +41,7 @@ impl RealWorld {
             }
         }
         // Check the healer's Lease last, because it may have expired while the questions were answered.
-        facts.is_healer = seen.heal.still_holds_healer_lease(&self.survey.lease(), clock::now());
+        facts.is_healer = seen.heal.still_holds_healer_lease(&self.healing.survey.lease(), clock::now());
         facts
     }
 
@@ -108,9 +108,9 @@ impl RealWorld {
             &remedy
         {
             let is_deleted = matches!((&remedy, &outcome), (Remedy::Forget { .. }, Outcome::Done));
-            self.survey.amend_census(name, is_deleted);
+            self.healing.survey.amend_census(name, is_deleted);
         } else if matches!(outcome, Outcome::Done) {
-            self.survey.record_remedy();
+            self.healing.survey.record_remedy();
         }
         tracing::warn!(rule = %why.rule, ?outcome, "{}", why.detail);
         outcome
@@ -195,7 +195,7 @@ impl ClusterOps for RealWorld {
     async fn remove(&mut self, member: &EtcdMember, node: Option<&NodeSeen>) -> Outcome {
         if member.seen.node == self.node.name {
             // A server that had the time to drain also waits until its clients have gone elsewhere.
-            if self.survey.drainer.is_drained(&self.node.name)
+            if self.healing.survey.drainer.is_drained(&self.node.name)
                 && !self.peers.listener.has_traffic_moved_away()
             {
                 return Outcome::Begun;
@@ -249,7 +249,7 @@ impl ClusterOps for RealWorld {
 
     async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome {
         if matches!(change, NodeChange::ClearOrderAndCordon) {
-            self.survey.drainer.forget_drain(&node.name);
+            self.healing.survey.drainer.forget_drain(&node.name);
         }
         let kube_client = self.kube_client();
         let api = match kube_client.kube().required(NO_CLIENT_CERT) {
@@ -273,12 +273,13 @@ impl ClusterOps for RealWorld {
     }
 
     async fn drain(&mut self, node: &NodeSeen, purpose: DrainFor) -> Outcome {
-        let begun = self.survey.drainer.drain(self.kube_client(), node, purpose, self.settings.healing.drain);
+        let begun =
+            self.healing.survey.drainer.drain(self.kube_client(), node, purpose, self.settings.healing.drain);
         if begun { Outcome::Begun } else { Outcome::Refused("another machine is being drained".to_owned()) }
     }
 
     fn is_drained(&self, name: &str) -> bool {
-        self.survey.drainer.is_drained(name)
+        self.healing.survey.drainer.is_drained(name)
     }
 }
 

@@ -3,12 +3,13 @@
 
 mod census;
 pub(super) mod cluster;
-pub(super) mod instances;
+mod instances;
 pub(super) mod leadership;
 pub(crate) mod leave_order;
 mod name_request;
-pub(super) mod pollers;
-mod protection;
+mod pollers;
+pub(super) mod protection;
+pub(super) mod sensors;
 pub(super) mod survey;
 
 use std::path::Path;
@@ -63,10 +64,10 @@ impl RealWorld {
             tombstone: facts.map_or_else(Known::default, |facts| facts.disk.tombstone.clone()),
             unproven_addresses: unproven_addresses.collect(),
             requests,
-            drains: self.survey.drainer.read_drains(now),
-            survey: self.survey.read(now),
-            instances: self.instances.read(now),
-            vanished: self.pollers.get(now),
+            drains: self.healing.survey.drainer.read_drains(now),
+            survey: self.healing.survey.read(now),
+            instances: self.healing.instances.read(now),
+            vanished: self.healing.pollers.get(now),
             log_end: etcd.log_end,
             status_in_log: etcd.status,
             revision: etcd.revision,

@@ -2,23 +2,24 @@
 
 use muster_core::decide::heal::Remedy;
 
-use crate::engine::RealWorld;
+use super::survey::Surveyor;
 
-impl RealWorld {
-    /// Without the policy, a machine would be drained for an order that it ignores. And any agent could have written
-    /// the silence, the instance or the address by which a Node is judged gone.
-    pub(in crate::engine) async fn check_protection(&self, remedy: &Remedy) -> anyhow::Result<()> {
-        let gives_order = matches!(remedy, Remedy::Promote { .. } | Remedy::Reboot { .. });
-        let trusts_node =
-            matches!(remedy, Remedy::MarkSilent { .. } | Remedy::Free { .. } | Remedy::Forget { .. });
-        if !gives_order && !trusts_node {
-            return Ok(());
-        }
-
-        let surveyor = self.surveyor();
-        let api = surveyor.reader().required("this server has no admin certificate yet")?;
-        api.require_protection(&self.node.name).await
+/// Without the policy, a machine would be drained for an order that it ignores. And any agent could have written
+/// the silence, the instance or the address by which a Node is judged gone.
+pub(in crate::engine) async fn check(
+    surveyor: &Surveyor,
+    own_name: &str,
+    remedy: &Remedy,
+) -> anyhow::Result<()> {
+    let gives_order = matches!(remedy, Remedy::Promote { .. } | Remedy::Reboot { .. });
+    let trusts_node =
+        matches!(remedy, Remedy::MarkSilent { .. } | Remedy::Free { .. } | Remedy::Forget { .. });
+    if !gives_order && !trusts_node {
+        return Ok(());
     }
+
+    let api = surveyor.reader().required("this server has no admin certificate yet")?;
+    api.require_protection(own_name).await
 }
 
 #[cfg(test)]
@@ -39,7 +40,7 @@ mod tests {
             let api = if has_policy { Idle(|_, _| None) } else { Idle(|_, _| Some(reply(200, "{}"))) };
             Machine::new(api).call_engine(async |real, _| {
                 for (remedy, needs_policy) in &remedies {
-                    let is_allowed = real.check_protection(remedy).await.is_ok();
+                    let is_allowed = check(&real.surveyor(), &real.node.name, remedy).await.is_ok();
                     assert_eq!(is_allowed, has_policy || !needs_policy, "{remedy:?}");
                 }
             });

@@ -230,7 +230,7 @@ fn remove(removal: Removal, number: u8, has_clients: bool, is_drained: bool) -> 
         if is_drained {
             assert_eq!(real.drain(&own, DrainFor::Leave).await, Outcome::Begun);
             tokio::time::sleep(Duration::from_secs(5)).await;
-            real.survey.drainer.read_drains(clock::now());
+            real.healing.survey.drainer.read_drains(clock::now());
         }
         assert_eq!((real.is_drained("node1"), real.is_drained("node2")), (is_drained, false));
         if has_clients {

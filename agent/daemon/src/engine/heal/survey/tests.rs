@@ -53,13 +53,13 @@ fn ask_servers() -> SurveyInput {
 
 fn start(real: &mut RealWorld, questions: SurveyInput) {
     let surveyor = real.surveyor();
-    real.survey.run_if(true, surveyor, questions);
+    real.healing.survey.run_if(true, surveyor, questions);
 }
 
 /// The half second keeps it apart from the rounds.
 async fn read_after(real: &RealWorld, seconds: u64) -> SurveyReading {
     sleep(Duration::from_millis(1_000 * seconds + 500)).await;
-    real.survey.read(clock::now())
+    real.healing.survey.read(clock::now())
 }
 
 fn list_names(reading: &SurveyReading) -> Vec<&str> {
@@ -88,7 +88,7 @@ fn a_server_takes_a_free_lease_and_reads_the_servers_and_the_nodes_that_muster_h
         let reading = read_after(real, 20).await;
         assert!(
             is_held_here(&reading.lease)
-                && is_held_here(&real.survey.lease())
+                && is_held_here(&real.healing.survey.lease())
                 && !is_held_here(&reading.turn)
         );
         assert_eq!(list_names(&reading), ["node1", "node2", "node3", "node4", "node5"]);
@@ -98,8 +98,8 @@ fn a_server_takes_a_free_lease_and_reads_the_servers_and_the_nodes_that_muster_h
         start(real, SurveyInput { turn_wanted: true, ..ask_servers() });
         assert!(is_held_here(&read_after(real, 3).await.turn));
 
-        real.survey.stop();
-        let reading = real.survey.read(clock::now());
+        real.healing.survey.stop();
+        let reading = real.healing.survey.read(clock::now());
         assert!(!is_held_here(&reading.lease) && reading.nodes.yes().is_none() && reading.census.is_none());
     });
     machine.with_story(|_, outside| assert_eq!(outside.api.get(LEASE)["spec"]["leaseTransitions"], 0));
@@ -217,11 +217,11 @@ fn a_reading_shows_the_last_remedy_or_says_that_it_is_older() {
     machine.call_engine(async |real, _| {
         start(real, ask_servers());
         assert!(!read_after(real, 0).await.predates_remedy);
-        real.survey.record_remedy();
+        real.healing.survey.record_remedy();
 
         for (is_deleted, nodes) in [(false, 3), (true, 2)] {
-            real.survey.amend_census("node2", is_deleted);
-            let reading = real.survey.read(clock::now());
+            real.healing.survey.amend_census("node2", is_deleted);
+            let reading = real.healing.survey.read(clock::now());
             let census = reading.census.as_ref().unwrap();
             assert!(reading.predates_remedy && census.silent.is_empty());
             assert_eq!(census.names.len(), nodes);
@@ -242,12 +242,15 @@ async fn drain(real: &mut RealWorld, purpose: DrainFor) -> Drains {
     let node = ClusterOps::node(real, "node1").await.yes().cloned().unwrap();
     for begins in [true, false] {
         let surveyor = real.surveyor();
-        assert_eq!(real.survey.drainer.drain(surveyor, &node, purpose, Duration::from_secs(2)), begins);
+        assert_eq!(
+            real.healing.survey.drainer.drain(surveyor, &node, purpose, Duration::from_secs(2)),
+            begins
+        );
     }
-    assert_eq!(real.survey.drainer.read_drains(clock::now()).draining.as_deref(), Some("node1"));
+    assert_eq!(real.healing.survey.drainer.read_drains(clock::now()).draining.as_deref(), Some("node1"));
 
     sleep(Duration::from_secs(20)).await;
-    real.survey.drainer.read_drains(clock::now())
+    real.healing.survey.drainer.read_drains(clock::now())
 }
 
 #[test]
@@ -273,7 +276,7 @@ fn a_drain_is_held_only_by_what_its_purpose_must_respect() {
         heal_of(machine.scene()).requests.leave = leave;
 
         let drains = machine.call_engine(async |real, seen| {
-            real.survey.drainer.follow_leave(seen, &[]);
+            real.healing.survey.drainer.follow_leave(seen, &[]);
             drain(real, purpose).await
         });
         let cause = drains.blocked.get("node1").map_or("", |held| held.cause.as_str());
@@ -289,7 +292,7 @@ fn a_machine_that_can_wait_repeats_its_drain_until_a_slow_pod_has_ended() {
     put_pod(&machine, "slow", true);
 
     machine.call_engine(async |real, _| {
-        real.survey.drainer.can_wait = true;
+        real.healing.survey.drainer.can_wait = true;
         for earlier in 0..2 {
             let drains = drain(real, DrainFor::Leave).await;
             assert!(drains.drained.is_none() && drains.blocked["node1"].cause.contains("grace period"));
@@ -299,8 +302,8 @@ fn a_machine_that_can_wait_repeats_its_drain_until_a_slow_pod_has_ended() {
         machine.with_story(|_, outside| outside.api.remove(POD));
         assert!(drain(real, DrainFor::Leave).await.blocked.is_empty());
         for (name, is_drained) in [("node2", true), ("node1", false)] {
-            real.survey.drainer.forget_drain(name);
-            assert_eq!(real.survey.drainer.is_drained("node1"), is_drained);
+            real.healing.survey.drainer.forget_drain(name);
+            assert_eq!(real.healing.survey.drainer.is_drained("node1"), is_drained);
         }
     });
 }
