@@ -183,6 +183,8 @@ pub struct LiveFacts {
     pub metadata_block: Known<MetadataBlock>,
     /// Absent for a captured machine.
     pub metadata_users_block: Known<MetadataBlock>,
+    /// The CNI plugin that gives pods their interface, unless that is k3s's own flannel.
+    pub cni_plugin: Known<String>,
     /// The other nodes that flannel knows; absent for a captured machine.
     pub vxlan_peers: Known<Vec<IpAddr>>,
     /// Whether another program has configured the interface of a pod.

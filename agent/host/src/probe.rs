@@ -1,6 +1,7 @@
 //! Reads the facts about a host that `plan` compares with k3s's requirements. It changes nothing and starts no
 //! process. On a running machine it takes a few milliseconds.
 
+mod cni;
 pub(crate) mod live;
 pub(crate) mod metadata_users;
 mod services;

@@ -557,7 +557,7 @@ fn blinded(facts: &HostFacts) -> Vec<(&'static str, HostFacts)> {
     blind!(files: os, fstab, systemd, units, enabled_units, zram, builtin, loadable, modules_file, sysctl_file, other_sysctl_files,
         network_manager, network_manager_file, logind, logind_file, operators_logind_file, ufw, ufw_rules, ufw_muster_rules, firewalls, multipath_excludes_disks, package_manager, selinux_policy, apparmor_parser, machine_id);
     blind!(live: container, swaps, loaded_modules, proc_mounts, ra_interfaces, k3s, forwarding, noexec, images_mount, containerd_template, fallback_bin_dir, kmsg, host_name, memory_kib, cpus, clock, cgroups, route4,
-        route6, routes, addresses, metadata_block, metadata_users_block, vxlan_peers, listeners, name_servers, selinux, apparmor, init_limits, links, product_uuid;);
+        route6, routes, addresses, metadata_block, metadata_users_block, cni_plugin, vxlan_peers, listeners, name_servers, selinux, apparmor, init_limits, links, product_uuid;);
     for name in facts.live.iter().flat_map(|live| live.module_features.keys().copied()) {
         let mut one = facts.clone();
         one.live.as_mut().unwrap().module_features.insert(name, Known::Unknown(unread.clone()));

@@ -37,6 +37,7 @@ pub mod probe;
 pub mod process;
 pub mod progress;
 pub mod prometheus;
+pub mod route_lookup;
 pub mod rules;
 pub mod run;
 pub mod scan;

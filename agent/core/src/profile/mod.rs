@@ -293,7 +293,7 @@ impl Row {
                 "ufw switched on, firewalld enabled, saved nftables or iptables rules that end in a refusal"
                     .into()
             }
-            RowKind::Metadata => "the routing rules 80 to 82 in `ip rule`".into(),
+            RowKind::Metadata => "the routing rules 80 to 85 in `ip rule`".into(),
             RowKind::MetadataUsers => {
                 "the routing rules 76 to 79 in `ip rule`, and the routing table 7846".into()
             }

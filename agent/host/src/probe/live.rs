@@ -83,6 +83,7 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         addresses: addresses(tree),
         metadata_block: read_metadata_block(tree),
         metadata_users_block: super::metadata_users::read_block(tree),
+        cni_plugin: super::cni::read_main_plugin(tree),
         vxlan_peers: vxlan_peers(tree),
         // `live` fills this in.
         listeners: Known::Absent,

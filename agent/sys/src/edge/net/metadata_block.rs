@@ -7,7 +7,14 @@
 //! 80: from all iif lo goto 82            the machine's own packets skip the block
 //! 81: from all to ADDRESS ... prohibit   one rule for each service
 //! 82: from all nop
+//! 83: from all ... goto 85               the machine's own packets; TCP, UDP and ICMP
+//! 84: from all to ADDRESS unreachable    one rule for each service
+//! 85: from all nop
 //! ```
+//!
+//! Rule 84 is for eBPF programs that forward packets themselves. Cilium's looks the route up without a protocol or
+//! ports, so rule 81 cannot match. `bpf_fib_lookup` answers `unreachable` with "not forwarded", and Cilium then leaves
+//! the packet to the kernel, where rule 81 applies. It would drop the packet after `prohibit`, and with it DNS.
 
 pub mod users;
 
@@ -26,6 +33,9 @@ use super::netlink::{encode, send_request};
 const SKIP_PRIORITY: u32 = 80;
 const BLOCK_PRIORITY: u32 = 81;
 const END_PRIORITY: u32 = 82;
+const EBPF_SKIP_PRIORITY: u32 = 83;
+const EBPF_BLOCK_PRIORITY: u32 = 84;
+const EBPF_END_PRIORITY: u32 = 85;
 
 const SERVICES_V4: [Ipv4Addr; 4] = [
     Ipv4Addr::new(169, 254, 169, 254),
@@ -138,12 +148,19 @@ fn is_same(wanted: &[u8], installed: &[u8]) -> bool {
 fn list_wanted(installed: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut rules = Vec::from(build_skip(AddressFamily::Inet));
     rules.extend(SERVICES_V4.map(|address| build_block(address.into(), BLOCK_PRIORITY)));
+    rules.extend(build_ebpf_rules(AddressFamily::Inet, IpProtocol::Icmp, SERVICES_V4.map(IpAddr::from)));
     if has_family(installed, AddressFamily::Inet6) {
         rules.extend(build_skip(AddressFamily::Inet6));
         rules.extend(SERVICES_V6.map(|address| build_block(address.into(), BLOCK_PRIORITY)));
         let mut scaleway = build_block(SCALEWAY_V6.into(), BLOCK_PRIORITY);
         scaleway.attributes.push(RuleAttribute::SourcePortRange(PRIVILEGED_PORTS));
         rules.push(scaleway);
+        let services = SERVICES_V6.into_iter().chain([SCALEWAY_V6]).map(IpAddr::from);
+        rules.extend(build_ebpf_rules(
+            AddressFamily::Inet6,
+            IpProtocol::Other(libc::IPPROTO_ICMPV6),
+            services,
+        ));
     }
     rules.iter().map(encode).collect()
 }
@@ -155,16 +172,40 @@ fn build_skip(family: AddressFamily) -> [RuleMessage; 2] {
     [build_rule(family, END_PRIORITY, RuleAction::Nop), skip]
 }
 
+/// No rule can match the lack of a protocol, so the lookups that have one skip these blocks.
+fn build_ebpf_rules(
+    family: AddressFamily,
+    icmp: IpProtocol,
+    services: impl IntoIterator<Item = IpAddr>,
+) -> Vec<RuleMessage> {
+    let mut rules = vec![build_rule(family, EBPF_END_PRIORITY, RuleAction::Nop)];
+    let protocols = [IpProtocol::Tcp, IpProtocol::Udp, icmp].map(RuleAttribute::IpProtocol);
+    for selector in protocols.into_iter().chain([RuleAttribute::Iifname("lo".to_owned())]) {
+        let mut skip = build_rule(family, EBPF_SKIP_PRIORITY, RuleAction::Goto);
+        skip.attributes.extend([selector, RuleAttribute::Goto(EBPF_END_PRIORITY)]);
+        rules.push(skip);
+    }
+    for address in services {
+        rules.push(build_rule_for(address, EBPF_BLOCK_PRIORITY, RuleAction::Unreachable));
+    }
+    rules
+}
+
 fn build_block(address: IpAddr, priority: u32) -> RuleMessage {
-    let (family, bits) =
-        if address.is_ipv4() { (AddressFamily::Inet, 32) } else { (AddressFamily::Inet6, 128) };
-    let mut rule = build_rule(family, priority, RuleAction::Prohibit);
-    rule.header.dst_len = bits;
+    let mut rule = build_rule_for(address, priority, RuleAction::Prohibit);
     rule.attributes.extend([
-        RuleAttribute::Destination(address),
         RuleAttribute::IpProtocol(IpProtocol::Tcp),
         RuleAttribute::DestinationPortRange(SERVICE_PORTS),
     ]);
+    rule
+}
+
+fn build_rule_for(address: IpAddr, priority: u32, action: RuleAction) -> RuleMessage {
+    let (family, bits) =
+        if address.is_ipv4() { (AddressFamily::Inet, 32) } else { (AddressFamily::Inet6, 128) };
+    let mut rule = build_rule(family, priority, action);
+    rule.header.dst_len = bits;
+    rule.attributes.push(RuleAttribute::Destination(address));
     rule
 }
 

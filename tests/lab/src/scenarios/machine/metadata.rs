@@ -9,6 +9,7 @@ use tempfile::NamedTempFile;
 use crate::host::Host;
 use crate::lab::Lab;
 use crate::pods;
+use crate::route_lookup::{Fate, look_up};
 use crate::scenarios::{Context, Scenario};
 use crate::shelf::{Files, Shelf};
 
@@ -23,6 +24,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "a local user cannot read the metadata service; root, the image's administrator and the login helper can, and DNS works",
         block_users,
     ),
+    Scenario::new(
+        "metadata-ebpf",
+        "an eBPF data plane that routes as Cilium does cannot forward to the metadata service; the doctor doubts macvlan",
+        block_ebpf,
+    )
+    .stand_in_only("it plays the CNI plugin"),
 ];
 
 const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
@@ -118,6 +125,34 @@ fn block(ctx: &mut Context) -> Result<()> {
     ctx.until("the skipped block is removed", 30, || Ok(pod.can_read(&metadata)?.then_some(())))?;
     host.shell("muster gate server </dev/null")?;
     ensure!(pod.can_read(&metadata)?, "the gate sets a block that is skipped");
+    Ok(())
+}
+
+fn block_ebpf(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().up()?;
+    let host = &lab.hosts[0];
+    let user_data = write_user_data()?;
+    let (metadata, dns) = (serve(&lab, &user_data, METADATA, 80)?, serve(&lab, &user_data, METADATA, 53)?);
+    let pod = Pod::start(ctx, &lab, host)?;
+
+    let find_fate = |to| look_up(&lab.net(), host.index, "veth0", Ipv4Addr::new(10, 250, 0, 2), to);
+    if let Some(ordinary) = find_fate(Ipv4Addr::new(10, 77, 0, 254))? {
+        ensure!(ordinary == Fate::Redirected, "an ordinary packet is {ordinary:?}");
+        for address in [METADATA, WIRE_SERVER] {
+            let fate = find_fate(address)?;
+            ensure!(fate == Some(Fate::LeftToKernel), "a packet to {address} is {fate:?}");
+        }
+    } else {
+        ctx.skip("the lookup by eBPF", "this kernel does not allow it");
+    }
+    ensure!(!pod.can_read(&metadata)?, "the kernel forwards to the metadata service");
+    ensure!(pod.can_read(&dns)?, "the kernel does not forward to the cloud's name server");
+
+    for (plugin, is_claimed) in [("cilium-cni", true), ("macvlan", false)] {
+        host.write("/etc/cni/net.d/05-pods.conf", format!("{{\"type\": \"{plugin}\"}}"))?;
+        let diagnosis = host.shell("muster doctor; true")?;
+        ensure!(diagnosis.contains("blocked for pods") == is_claimed, "with {plugin}: {diagnosis}");
+    }
     Ok(())
 }
 
