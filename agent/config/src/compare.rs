@@ -19,8 +19,14 @@ use super::{Loaded, SetBy, ShownSetting, argument_name, items};
 
 /// Keys that older versions of Muster lack. They are left out of the digests at their defaults, so that versions
 /// agree.
-const NEWER_KEYS: [&str; 4] =
-    ["healing.fast-failover", "healing.forget-agents-s", "healing.pod-test", "healing.spread-add-ons"];
+const NEWER_KEYS: [&str; 6] = [
+    "healing.fast-failover",
+    "healing.forget-agents-s",
+    "healing.pod-test",
+    "healing.spread-add-ons",
+    "healing.wait-for",
+    "healing.wait-limit-s",
+];
 /// Settings that describe one machine, or that are compared in another way.
 const UNCOMPARED: [&str; 4] = ["token-file", "node-name", "node-ip", "k3s.version"];
 

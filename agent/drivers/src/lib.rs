@@ -33,6 +33,7 @@ mod secrets_key;
 mod stale_copies;
 mod stranded_pods;
 mod token;
+mod wait_for;
 
 use muster_daemon::engine::DriverList;
 
@@ -65,6 +66,7 @@ pub fn list() -> DriverList {
         .with::<node_protection::ProtectionDriver>()
         .with::<node_pools::PoolDriver>()
         .with::<consent::ConsentDriver>()
+        .with::<wait_for::WaitDriver>()
 }
 
 #[cfg(test)]

@@ -40,6 +40,14 @@ impl Collection<DynamicObject> {
     }
 }
 
+impl Collection<serde_json::Value> {
+    /// A resource of which only the plural is known. `group` is empty for the core group.
+    pub fn named(group: &str, version: &str, plural: &str, namespace: Option<&str>) -> Self {
+        let kind = GroupVersionKind::gvk(group, version, plural);
+        Self::of(&ApiResource::from_gvk_with_plural(&kind, plural), namespace)
+    }
+}
+
 impl<K> Collection<K> {
     fn of(resource: &ApiResource, namespace: Option<&str>) -> Self {
         let path = DynamicObject::url_path(resource, namespace.map(url_encoded).as_deref());

@@ -38,6 +38,7 @@ mod testing;
 #[cfg(test)]
 mod tests;
 pub mod token;
+pub mod wait_for;
 
 use muster_core::feature::Features;
 
@@ -71,4 +72,5 @@ pub fn list() -> Features {
         .with::<node_protection::NodeProtection>()
         .with::<node_pools::NodePools>()
         .with::<consent::Consents>()
+        .with::<wait_for::WaitFor>()
 }

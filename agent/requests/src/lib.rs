@@ -7,3 +7,4 @@ pub mod leftovers;
 pub mod local_volumes;
 pub mod network_targets;
 pub mod test_pod;
+pub mod wait_for;

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use muster_core::config::k3s_flags::{owner_of_flag, plain_key, procedures};
+use muster_core::config::wait_for::{Requirement, WaitSettings};
 use muster_core::config::{
     BackupSettings, Engine, FoundingMode, Healing, HealingMode, HostSettings, K3sSettings, Limits, Reboots,
     Seed, Settings, Spreading, StoreService, StoreSettings, Timing,
@@ -161,6 +162,7 @@ impl<'a> Checker<'a> {
         let pool = self.own_pool();
         let pools = self.pools();
         let healing = self.healing();
+        let wait_for = self.wait_for();
         let mut backups = self.backups();
 
         // Return early only from here on, so that every key above has reported its errors.
@@ -207,6 +209,7 @@ impl<'a> Checker<'a> {
             floating_address,
             timing,
             healing,
+            wait_for,
             backups,
             pool,
             pools,
@@ -358,6 +361,13 @@ impl<'a> Checker<'a> {
             gossip_interval_ms: self.within(Key::GossipIntervalMs, 10..=60_000, "milliseconds"),
             settle_ms: self.within(Key::SettleMs, 0..=600_000, "milliseconds"),
             nominee_patience_ms: self.within(Key::NomineePatienceMs, 1_000..=3_600_000, "milliseconds"),
+        }
+    }
+
+    fn wait_for(&mut self) -> WaitSettings {
+        WaitSettings {
+            requirements: self.list(Key::HealingWaitFor, |text| Ok(text.parse::<Requirement>()?)),
+            limit: Duration::from_secs(self.within(Key::HealingWaitLimitS, 5..=604_800, "seconds")),
         }
     }
 

@@ -7,6 +7,7 @@ pub(super) mod group_keys;
 
 use std::collections::BTreeMap;
 
+use muster_core::config::wait_for::WaitSettings;
 use muster_core::config::{BackupSettings, Healing, Limits, Timing};
 
 /// Where a key can be changed.
@@ -383,6 +384,10 @@ keys! {
         "Whether CoreDNS and Traefik get [two pods each](maintenance.md#dns-and-the-ingress): `on`, `off`, or `auto` for clusters that were created with this feature.";
     HealingFastFailover "healing.fast-failover" ["auto", "on", "off"] Cluster Workers Text text("auto"),
         "Whether a dead machine's pods are [removed from their Services within seconds](healing.md#fast-failover): `on`, `off` or `auto`. With `auto`, this is on in clusters that were created with this feature, unless healing is off.";
+    HealingWaitFor "healing.wait-for" Cluster Workers List list(&[]),
+        "What must be true of Kubernetes objects [before the next machine restarts, reboots or leaves](maintenance.md#wait-for-storage), such as `volumes.longhorn.io .status.robustness!=degraded`.";
+    HealingWaitLimitS "healing.wait-limit-s" Cluster Workers Whole whole(WaitSettings::default().limit.as_secs()),
+        "How long `healing.wait-for` may be unmet before Muster raises an alarm, 5 to 604,800 s. Planned steps keep waiting.";
     BackupMode "backup.mode" ["auto", "off"] Cluster Servers Text text("auto"),
         "Whether this machine makes and keeps [backups](backups.md): `auto` or `off`.";
     BackupEveryMin "backup.every-min" Cluster Servers Whole whole(BackupSettings::default().every.as_secs() / 60),

@@ -12,6 +12,7 @@ pub mod revisions;
 pub mod settings;
 #[doc(hidden)]
 pub mod testing;
+pub mod wait_for;
 
 pub use next_token::{NextToken, Stage};
 pub use next_worker_token::NextWorkerToken;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::discovery::DiscoverySettings;
 use super::k3s_flags::{FlagOwner, owner_of_flag};
 use super::pools::Pools;
+use super::wait_for::WaitSettings;
 use crate::database::{DatabaseKind, DatabaseTrust, authority};
 use crate::founding::{FoundingDays, Parameters};
 use crate::gossip::WantedRole;
@@ -413,6 +414,8 @@ pub struct Settings {
     pub floating_address: Option<IpAddr>,
     pub timing: Timing,
     pub healing: Healing,
+    /// What must be true before the next planned step.
+    pub wait_for: WaitSettings,
     pub backups: BackupSettings,
     /// The pool that this machine names. Its flags are part of `k3s`.
     pub pool: Option<String>,

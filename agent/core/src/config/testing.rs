@@ -111,6 +111,7 @@ fn defaults() -> Settings {
         monitor_url_file: None,
         timing: Timing::default(),
         healing: Healing::default(),
+        wait_for: Default::default(),
         backups: BackupSettings::default(),
         pool: None,
         pools: Default::default(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::admission::{Refusal, to};
 use super::hand_over::{self, pods};
 use super::observed::Observed;
-use super::{admission, group};
+use super::{admission, features, group};
 use crate::config::Settings;
 use crate::decide::admission::{Admitted, Operation};
 use crate::decide::heal::{HeldDrain, Order};
@@ -120,6 +120,10 @@ impl Core for Observed {
 
     fn hazard(&self, hazard: Hazard) -> Known<Why> {
         admission::hazard(self, hazard)
+    }
+
+    fn hazard_in_cluster(&self, hazard: Hazard) -> Known<Why> {
+        features::find_hazard(self, hazard)
     }
 
     fn waits(&self, operation: Operation) -> Option<Cow<'static, str>> {

@@ -3,7 +3,7 @@
 use crate::config::revisions::RevisionClaim;
 use crate::gossip::{
     BackupClaim, Claim, Defragmentation, FailoverClaim, KeysClaim, PodNetworkClaim, PodTestClaim,
-    TrafficClaim,
+    TrafficClaim, WaitForClaim,
 };
 use crate::types::{MusterProgress, NodeId};
 
@@ -155,5 +155,13 @@ impl ClaimPart for TokenPart {
         claim.token.uses = self.uses;
         claim.token.knows = self.knows;
         claim.token.worker = self.is_worker;
+    }
+}
+
+impl ClaimPart for WaitForClaim {
+    const OWNER: Option<&str> = Some("wait_for");
+
+    fn write_to(self, claim: &mut Claim) {
+        claim.restart.wait_for = Some(Box::new(self));
     }
 }

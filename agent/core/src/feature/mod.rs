@@ -16,7 +16,7 @@ pub use influence::{
     RevisionSeen,
 };
 pub use list::Features;
-pub use step::{Declaration, Event, FeatureStep, Guard, LogEntry, Retry, Step};
+pub use step::{Declaration, Event, FeatureStep, Guard, LogEntry, NoStep, Retry, Step};
 pub use view::{Core, View};
 pub use work::{Saved, Situation, Work};
 

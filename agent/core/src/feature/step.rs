@@ -171,3 +171,13 @@ impl Serialize for FeatureStep {
         serializer.collect_map([(self.feature, format!("{:?}", self.step))])
     }
 }
+
+/// The step of a feature that has none.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NoStep {}
+
+impl Step for NoStep {
+    fn declare(&self) -> Declaration {
+        match *self {}
+    }
+}

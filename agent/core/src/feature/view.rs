@@ -86,6 +86,8 @@ pub trait Core {
     fn is_paused(&self) -> bool;
     /// Whether this hazard is present: `Yes` with the reason, `Absent` if it is not, `Unknown` if that cannot be read.
     fn hazard(&self, hazard: Hazard) -> Known<Why>;
+    /// Whether a feature reports this hazard, even if this machine is exempt from it.
+    fn hazard_in_cluster(&self, hazard: Hazard) -> Known<Why>;
     /// Text for the operator that says what this operation must wait for; `None` if it may begin now.
     fn waits(&self, operation: Operation) -> Option<Cow<'static, str>>;
     /// Text that says what this operation must wait for before it requests its turn to restart; `None` if it may

@@ -177,6 +177,9 @@ pub struct RestartClaim {
     /// Published by servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agents_wait: Option<AgentsWait>,
+    /// Published by servers that have `healing.wait-for`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wait_for: Option<Box<WaitForClaim>>,
     /// The newest release whose images it has, if it takes them from an archive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub images: Option<String>,
@@ -229,6 +232,14 @@ pub struct PodNetworkClaim {
     pub failure: String,
     /// Whether its pods reach none of the machines that it probes.
     pub is_isolated: bool,
+}
+
+/// A server's verdict on `healing.wait-for`. Agents may not read the objects, so they follow it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct WaitForClaim {
+    /// Why it is not met.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unmet: Option<String>,
 }
 
 /// The agent that delays the other agents' restarts: its own left it unhealthy, or it is a release's canary.

@@ -15,7 +15,7 @@ mod view;
 pub use claim::{
     AgentsWait, Ask, BackupClaim, BackupData, Claim, Defragmentation, Departure, FailoverClaim, Fitness,
     KeysClaim, NoVote, PodNetworkClaim, PodTestClaim, RestartClaim, SharedFinding, TokenClaim, TrafficClaim,
-    Unhealthy, Unusable,
+    Unhealthy, Unusable, WaitForClaim,
 };
 pub use role::{Role, WantedRole, role_or_unknown};
 pub use service::ServiceSigns;

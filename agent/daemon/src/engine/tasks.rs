@@ -43,6 +43,7 @@
 //! | the user's Gateway API | `k3s_upgrade/gateway_api.rs` | on a server that has staged the upgrade to v1.37 | 10 s | |
 //! | k3s's manifests | `manifests/mod.rs` | on a server | 30 s; 15 s while one is not applied | 120 s |
 //! | the pods' addresses | `stranded_pods.rs` | while k3s is Ready | 10 s | |
+//! | `healing.wait-for` | `wait_for.rs` | on a server that serves, with that setting | 5 s | 20 s |
 //!
 //! The engine's jobs: preparing the host (`host/mod.rs`), a drain (`heal/survey.rs`), a check of the local k3s
 //! (`trial.rs`), a reset of etcd (`recover.rs`), an Event (`report/events.rs`), a report to the monitor

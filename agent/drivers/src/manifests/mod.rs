@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use muster_core::control_loop::Outcome;
 use muster_core::decide::admission::Admitted;
-use muster_core::feature::View;
-use muster_policies::manifests::{Manifests, NoStep};
+use muster_core::feature::{NoStep, View};
+use muster_policies::manifests::Manifests;
 use muster_sys::edge::systemd::Init;
 
 pub use self::survey::Survey;

@@ -1,5 +1,6 @@
 //! The requests that change nothing.
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::APIGroup;
 use kube::api::{GetParams, ListParams, Patch, PatchParams};
 use muster_core::types::{Known, url_encoded};
 use muster_sys::edge::http::{HttpError, HttpResponse};
@@ -142,6 +143,19 @@ impl KubeReader<'_> {
             Err(HttpError::Refused { .. }) => Known::Absent,
             Err(error) => Known::unknown("/readyz", error.to_string()),
         }
+    }
+
+    /// The versions of an API group, the preferred one first. Empty if there is no such group.
+    pub async fn list_versions(&self, group: &str) -> Result<Vec<String>, KubeError> {
+        if group.is_empty() {
+            return Ok(vec!["v1".to_owned()]);
+        }
+        let request = http::Request::get(format!("/apis/{}", url_encoded(group))).body(Vec::new());
+        let answer = self.0.send(request.map_err(kube::core::request::Error::BuildRequest)).await?;
+        let found =
+            parse(&answer, format!("the group {group}"), |body| serde_json::from_slice::<APIGroup>(body));
+        let versions = unless_missing(found)?.map(|found| found.versions).unwrap_or_default();
+        Ok(versions.into_iter().map(|listed| listed.version).collect())
     }
 
     /// Asks a kubelet for its health through the API, on the path that logs and exec take.

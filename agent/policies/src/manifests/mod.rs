@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use muster_core::feature::{Declaration, Feature, Step, View};
+use muster_core::feature::{Feature, NoStep, View};
 use muster_core::status::Status;
 use muster_core::status::health::Subject;
 use muster_core::types::{Rule, Why};
@@ -73,16 +73,6 @@ fn is_fault_of_file(reason: &str) -> bool {
     let is_custom =
         |group: &str| group.contains('.') && (!group.ends_with(".k8s.io") || group.starts_with("gateway."));
     FAULTS.iter().any(|fault| reason.contains(fault)) && !groups.any(is_custom)
-}
-
-/// This feature only reports.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NoStep {}
-
-impl Step for NoStep {
-    fn declare(&self) -> Declaration {
-        match *self {}
-    }
 }
 
 impl Feature for Manifests {

@@ -346,6 +346,12 @@ fn give_turn(seen: View<'_, Reboots>, name: &str, healer: HealerSeen<'_>) -> Adv
         let next = format!("waits until {other} is healthy: {}", brief(&unhealthy.cause));
         return Advice::wait(Why::new(Rule::RebootDue, detail, next));
     }
+    // A machine that is drained goes ahead, because its drain may be why the storage is unhealthy.
+    if healer.drained != Some(name)
+        && let Some(unmet) = Hazard::Unmet.reason_unless_absent(seen.core.hazard_in_cluster(Hazard::Unmet))
+    {
+        return Advice::wait(Why::new(Rule::RebootDue, detail, unmet.next));
+    }
     match healer.unhealthy_server {
         Some(server) => {
             Advice::wait(Why::new(Rule::RebootDue, detail, format!("waits until {server} is healthy")))

@@ -113,6 +113,7 @@ pub const ALL: &[Resource] = &[
     Resource { group: "helm.cattle.io", ..apps("helmcharts", "HelmChart") },
     Resource { group: "helm.cattle.io", ..apps("helmchartconfigs", "HelmChartConfig") },
     Resource { group: "networking.k8s.io", ..apps("ingresses", "Ingress") },
+    Resource { group: "longhorn.io", version: "v1beta2", ..apps("volumes", "Volume") },
 ];
 
 /// The resource and object that a request's path names.

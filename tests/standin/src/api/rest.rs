@@ -154,12 +154,16 @@ fn document(path: &str) -> Option<Value> {
     }
     let mut groups: Vec<&str> = resources::ALL.iter().map(|r| r.group).filter(|g| !g.is_empty()).collect();
     groups.dedup();
+    let describe_group = |name: &str| {
+        let resource = resources::ALL.iter().find(|resource| resource.group == name)?;
+        let version = json!({"groupVersion": resource.api_version(), "version": resource.version});
+        Some(json!({"name": name, "versions": [version], "preferredVersion": version}))
+    };
+    if let Some(group) = clean.strip_prefix("/apis/").and_then(describe_group) {
+        return Some(group);
+    }
     if clean == "/apis" {
-        let group = |g: &&str| {
-            let version = json!({"groupVersion": format!("{g}/v1"), "version": "v1"});
-            json!({"name": g, "versions": [version], "preferredVersion": version})
-        };
-        let all: Vec<Value> = groups.iter().map(group).collect();
+        let all: Vec<Value> = groups.into_iter().filter_map(describe_group).collect();
         return Some(json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": all}));
     }
     let group_version = clean.strip_prefix("/apis/").or_else(|| clean.strip_prefix("/api/"))?;

@@ -13,9 +13,10 @@ use crate::decide::change::settings::must_assume_settings_changed;
 use crate::decide::change::turn_waits::{find_restart_blocker, wait_after_restart};
 use crate::decide::hand_over::pods;
 use crate::decide::heal::quorum::{self, MemberChange};
-use crate::decide::heal::split;
+use crate::decide::heal::{Order, split};
 use crate::decide::observed::Observed;
 use crate::decide::{features, pause};
+use crate::feature::PodResult;
 use crate::gossip::{Ask, Claim, Role};
 use crate::ledger::Data;
 use crate::types::{Known, Rule, Why, brief};
@@ -55,6 +56,8 @@ pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
             from_feature => from_feature,
         },
         Budget => known_hazard(find_budget_block(seen).or_else(|| pods::find_reason_to_wait(seen))),
+        Unmet if is_exempt_from_wait_for(seen) => Known::Absent,
+        Unmet => features::find_hazard(seen, hazard),
         // These concern only servers.
         Split | KeysDiffer | ServerLeaving | Needed => Known::Absent,
         // `muster adopt --take-over` checks for servers without Muster before it gives its order.
@@ -103,7 +106,13 @@ pub(in crate::decide) fn find_wait_before_turn_request(
     operation: Operation,
 ) -> Option<Cow<'static, str>> {
     let find = |kind| {
-        if kind == Hazard::Unhealthy { Known::Absent } else { hazard_for(seen, operation, kind) }
+        // The drain for a reboot may itself break `healing.wait-for`, so the healer checks that before the drain.
+        let is_up_to_healer = kind == Hazard::Unmet && operation == Operation::Reboot;
+        if kind == Hazard::Unhealthy || is_up_to_healer {
+            Known::Absent
+        } else {
+            hazard_for(seen, operation, kind)
+        }
     };
     admit(operation, AdmissionPoint::Act, find).err().map(|refusal| refusal.why.next)
 }
@@ -226,6 +235,28 @@ fn find_unhealthy_agent(seen: &Observed) -> Option<Cow<'static, str>> {
     let mut agents = seen.other_servers().filter_map(|claim| claim.restart.agents_wait.as_ref());
     let agent = agents.find(|agent| !agent.halted && !agent.first && agent.name != seen.node.name)?;
     Some(format!("waits until {} is healthy after its restart", agent.name).into())
+}
+
+/// Whether this machine would wait for `healing.wait-for` in vain: it cannot stay, or its own fault or its own drain
+/// may be why the storage is unhealthy.
+fn is_exempt_from_wait_for(seen: &Observed) -> bool {
+    let Data::Member { role, .. } = seen.record.data else { return true };
+    let is_broken = !seen.is_ready(role)
+        || seen.restart.health.unhealthy.as_ref().is_some_and(|unhealthy| unhealthy.is_persistent)
+        || matches!(seen.condition.pods, PodResult::Failed(_))
+        || !seen.k3s.damage.files.is_empty()
+        || seen.condition.is_etcd_full;
+    if is_broken || seen.heal.own.order == Some(Order::Reboot) {
+        return true;
+    }
+
+    let Some(leave) = &seen.heal.requests.leave else { return false };
+    let name = &seen.node.name;
+    let has_drain_begun =
+        seen.heal.draining.as_ref() == Some(name) || seen.heal.drained.as_ref() == Some(name);
+    let is_node_being_deleted = seen.heal.node(name).is_some_and(|node| node.deleting);
+    let can_wait = leave.stops_at_budgets() || pods::can_wait(seen);
+    has_drain_begun || is_node_being_deleted || !can_wait
 }
 
 /// Delays this machine's leave after a disruption budget has blocked its drain. Every attempt evicts the other

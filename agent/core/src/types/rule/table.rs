@@ -819,6 +819,10 @@ rules! {
             "a machine needs a reboot, and cannot be drained: a PodDisruptionBudget protects a pod, or a pod has no controller"
             | "uncordons the node, and retries after 5 minutes, later once an hour"
             | "give the pod's workload a ready replica on another machine, or stop it for the reboot: see [blocked drains](maintenance.md#a-pod-blocks-the-drain)";
+        WaitForOverdue "wait-for-overdue" Person [Urgent]:
+            "`healing.wait-for` has not been met for `healing.wait-limit-s`"
+            | "keeps planned restarts, reboots and removals waiting. Healing and rollbacks continue"
+            | "repair the object that `muster why` names. If the entry is wrong, or you accept the risk, [change the setting](maintenance.md#wait-for-storage)";
         RebootOverdue "reboot-overdue" Person [Urgent]:
             "a machine has not come back from its reboot within `healing.grace-s`"
             | "reboots no other machine. Upgrades, settings changes and rotations no longer wait for the reboot"

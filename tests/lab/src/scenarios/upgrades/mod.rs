@@ -8,6 +8,7 @@ mod removed_flag;
 mod rollback;
 pub(super) mod upgrade;
 mod uplink;
+mod wait_for;
 
 use super::Scenario;
 
@@ -20,4 +21,5 @@ pub(super) const FILES: &[&[Scenario]] = &[
     ageing::SCENARIOS,
     maintenance::SCENARIOS,
     reboots::SCENARIOS,
+    wait_for::SCENARIOS,
 ];

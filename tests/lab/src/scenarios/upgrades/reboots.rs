@@ -31,7 +31,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 const BUDGETS: &str = "apis/policy/v1/namespaces/default/poddisruptionbudgets";
 
 /// The server, and the two agents.
-fn list_by_role(lab: &Lab) -> Result<(&Host, [&Host; 2])> {
+pub(super) fn list_by_role(lab: &Lab) -> Result<(&Host, [&Host; 2])> {
     let (servers, agents): (Vec<_>, Vec<_>) = lab.hosts.iter().partition(|host| role(host) == "server");
     Ok((servers.first().copied().context("a server")?, agents.try_into().ok().context("two agents")?))
 }
@@ -45,7 +45,7 @@ fn is_cordoned(server: &Host, host: &Host) -> Result<bool> {
 }
 
 /// The name of the Node that Muster drains or reboots.
-fn find_drained(server: &Host) -> Result<Option<String>> {
+pub(super) fn find_drained(server: &Host) -> Result<Option<String>> {
     let nodes = read(server, "nodes?labelSelector=muster.internal/cordoned")?;
     Ok(nodes["items"][0]["metadata"]["name"].as_str().map(str::to_owned))
 }
@@ -109,7 +109,7 @@ fn give_way(ctx: &Context, server: &Host, host: &Host) -> Result<()> {
     Ok(())
 }
 
-fn await_shutdown(ctx: &Context, host: &Host) -> Result<()> {
+pub(super) fn await_shutdown(ctx: &Context, host: &Host) -> Result<()> {
     ctx.until(&format!("{} goes down", host.name), 90, || Ok(host.running().is_none().then_some(())))
 }
 

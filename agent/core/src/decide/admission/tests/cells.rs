@@ -93,6 +93,13 @@ fn add_hazard(seen: &mut Observed, operation: Operation, hazard: Hazard) {
     let cluster = born.cluster_id.clone();
     let watched = AdoptionClaim { order: 1, watched: true, switching: false, obstacle: None, failed: false };
 
+    // A broken server is exempt from `healing.wait-for`, so a healthy agent plays this row.
+    if (operation, hazard) == (Operation::LeaveAtOnce, Hazard::Unmet) {
+        seen.restart.health.unhealthy = None;
+        let Data::Member { role, .. } = &mut record(seen).data else { panic!("it is a member") };
+        *role = Role::Agent;
+    }
+
     match hazard {
         Hazard::Watched => record(seen).adoption = watching(),
         Hazard::Recovery => {
@@ -106,7 +113,7 @@ fn add_hazard(seen: &mut Observed, operation: Operation, hazard: Hazard) {
             StandIn::of(seen).planned =
                 Some(QueueEntry { state: QueueState::Running, operation, machines_left: 1 });
         }
-        Hazard::KeysDiffer => {
+        Hazard::KeysDiffer | Hazard::Unmet => {
             StandIn::of(seen).hazard = Some((hazard, Known::Yes(Why::new(Rule::RemedyFailed, "", ""))));
         }
         Hazard::ServerWatched => claim_of(seen, 5).adoption = Some(Box::new(watched)),
@@ -237,9 +244,11 @@ fn flipping_any_cell_changes_what_happens() {
             CHANGED.set(None);
 
             let allows = operation.verdict_under(hazard) == Verdict::Allow;
+            // Only a broken server rejoins.
+            let is_exempt = (operation, hazard) == (Operation::Rejoin, Hazard::Unmet);
             let is_sound = match (if_allowed, if_refused) {
                 (true, false) => allows || !begins(operation, hazard),
-                (true, true) => allows && is_impossible(hazard),
+                (true, true) => allows && (is_impossible(hazard) || is_exempt),
                 // A machine that is watched or recovers follows other rules, and never gets to this change.
                 (false, false) => matches!(hazard, Hazard::Watched | Hazard::Recovery),
                 (false, true) => false,
