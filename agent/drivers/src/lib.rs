@@ -23,6 +23,7 @@ pub mod muster_upgrade;
 mod node_pools;
 mod node_protection;
 pub mod occupant;
+mod other_tools;
 mod passwords;
 mod pod_tests;
 mod pruning;
@@ -65,6 +66,7 @@ pub fn list() -> DriverList {
         .with::<leftovers::LeftoverDriver>()
         .with::<node_protection::ProtectionDriver>()
         .with::<node_pools::PoolDriver>()
+        .with::<other_tools::ToolDriver>()
         .with::<consent::ConsentDriver>()
         .with::<wait_for::WaitDriver>()
 }

@@ -24,6 +24,7 @@ pub mod manifests;
 pub mod muster_upgrade;
 pub mod node_pools;
 pub mod node_protection;
+pub mod other_tools;
 pub mod passwords;
 pub mod pod_tests;
 pub mod pruning;
@@ -71,6 +72,7 @@ pub fn list() -> Features {
         .with::<leftovers::Leftovers>()
         .with::<node_protection::NodeProtection>()
         .with::<node_pools::NodePools>()
+        .with::<other_tools::OtherTools>()
         .with::<consent::Consents>()
         .with::<wait_for::WaitFor>()
 }

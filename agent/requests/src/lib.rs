@@ -6,5 +6,6 @@ pub mod failover;
 pub mod leftovers;
 pub mod local_volumes;
 pub mod network_targets;
+pub mod other_tools;
 pub mod test_pod;
 pub mod wait_for;

@@ -99,6 +99,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::MachineRemoved, ACCESS),
     (Rule::RebootDue, Restores),
     (Rule::WaitForOverdue, Outside("there is no storage to wait for in the simulator")),
+    (Rule::OtherToolStuck, Outside("no other tool restarts machines in the simulator")),
     (Rule::RebootHeld, Outside("no pod holds a drain in the simulator")),
     (Rule::VolumeLocal, Outside("there are no local volumes in the simulator")),
     (Rule::VolumeStranded, Outside("there are no local volumes in the simulator")),

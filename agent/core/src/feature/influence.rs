@@ -34,6 +34,57 @@ pub struct Condition {
     pub instances_to_look_up: Vec<Instance>,
     /// The PVCs whose only copy is on a node's own disk, by that node. `None` unless this server has listed them.
     pub local_pvcs: Option<BTreeMap<String, Vec<String>>>,
+    pub outside_restarts: OutsideRestarts,
+}
+
+/// The machines that other tools, such as kured, are restarting.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OutsideRestarts {
+    /// Nothing has needed the answer so far.
+    Unwatched,
+    /// With the cause.
+    Unread(String),
+    Listed(Vec<OutsideRestart>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OutsideRestart {
+    pub tool: &'static str,
+    pub node: String,
+    /// The command with which an operator ends it, or finds out why it hangs.
+    pub remedy: String,
+}
+
+impl Default for OutsideRestarts {
+    fn default() -> Self {
+        Self::Listed(Vec::new())
+    }
+}
+
+impl OutsideRestarts {
+    /// Why no server may restart, and no machine reboot.
+    pub fn explain_wait(&self) -> Option<String> {
+        const UNKNOWN: &str = "waits until Muster knows that no other tool restarts a machine";
+        match self {
+            Self::Unwatched => Some(UNKNOWN.to_owned()),
+            Self::Unread(cause) => Some(format!("{UNKNOWN}: {cause}")),
+            Self::Listed(restarts) => restarts
+                .first()
+                .map(|first| format!("waits until {} has finished with {}", first.tool, first.node)),
+        }
+    }
+
+    /// Why this machine may be down on purpose.
+    pub fn find_excuse(&self, node: &str) -> Option<String> {
+        match self {
+            Self::Unwatched => None,
+            Self::Unread(_) => Some("another tool may be restarting it".to_owned()),
+            Self::Listed(restarts) => {
+                let restart = restarts.iter().find(|restart| restart.node == node)?;
+                Some(format!("{} is restarting it", restart.tool))
+            }
+        }
+    }
 }
 
 /// Whether a pod has run here since k3s started.

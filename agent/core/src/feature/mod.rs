@@ -12,8 +12,8 @@ mod work;
 pub use claim_part::{K3sUpgradePart, PasswordsPart, PodTestsPart, RebootsPart, RemovalsPart, TokenPart};
 pub use contract::Feature;
 pub use influence::{
-    CATCH_UP_TIMEOUT, Checkpoint, Condition, HealerPhase, HealerSeen, Hold, Objection, PodResult,
-    RevisionSeen,
+    CATCH_UP_TIMEOUT, Checkpoint, Condition, HealerPhase, HealerSeen, Hold, Objection, OutsideRestart,
+    OutsideRestarts, PodResult, RevisionSeen,
 };
 pub use list::Features;
 pub use step::{Declaration, Event, FeatureStep, Guard, LogEntry, NoStep, Retry, Step};

@@ -41,6 +41,7 @@
 //! | removed machines | `removals.rs` | on a server | 5 s | 20 s |
 //! | workers' Nodes | `token/nodes.rs` | on a server with workers, or after a rotation | 30 s, and 0.2 s for each Node | |
 //! | the user's Gateway API | `k3s_upgrade/gateway_api.rs` | on a server that has staged the upgrade to v1.37 | 10 s | |
+//! | kured and system-upgrade-controller | `other_tools.rs` | on a server that serves, while a restart or a reboot is due, or a server is down | 3 s | 10 s |
 //! | k3s's manifests | `manifests/mod.rs` | on a server | 30 s; 15 s while one is not applied | 120 s |
 //! | the pods' addresses | `stranded_pods.rs` | while k3s is Ready | 10 s | |
 //! | `healing.wait-for` | `wait_for.rs` | on a server that serves, with that setting | 5 s | 20 s |

@@ -346,6 +346,9 @@ fn give_turn(seen: View<'_, Reboots>, name: &str, healer: HealerSeen<'_>) -> Adv
         let next = format!("waits until {other} is healthy: {}", brief(&unhealthy.cause));
         return Advice::wait(Why::new(Rule::RebootDue, detail, next));
     }
+    if let Some(next) = seen.condition.outside_restarts.explain_wait() {
+        return Advice::wait(Why::new(Rule::RebootDue, detail, next));
+    }
     // A machine that is drained goes ahead, because its drain may be why the storage is unhealthy.
     if healer.drained != Some(name)
         && let Some(unmet) = Hazard::Unmet.reason_unless_absent(seen.core.hazard_in_cluster(Hazard::Unmet))

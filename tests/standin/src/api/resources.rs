@@ -112,6 +112,7 @@ pub const ALL: &[Resource] = &[
     Resource { group: "autoscaling", ..apps("horizontalpodautoscalers", "HorizontalPodAutoscaler") },
     Resource { group: "helm.cattle.io", ..apps("helmcharts", "HelmChart") },
     Resource { group: "helm.cattle.io", ..apps("helmchartconfigs", "HelmChartConfig") },
+    Resource { group: "upgrade.cattle.io", ..apps("plans", "Plan") },
     Resource { group: "networking.k8s.io", ..apps("ingresses", "Ingress") },
     Resource { group: "longhorn.io", version: "v1beta2", ..apps("volumes", "Volume") },
 ];

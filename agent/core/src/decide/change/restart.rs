@@ -180,6 +180,11 @@ fn find_server_hold(
     {
         return Some(hold);
     }
+    if required_servers != RequiredServers::Nobody
+        && let Some(hold) = seen.condition.outside_restarts.explain_wait()
+    {
+        return Some(hold.into());
+    }
     if must_restart_last(seen) {
         return Some("waits for the other servers: it leads etcd, and restarts last".into());
     }

@@ -26,6 +26,8 @@ use crate::types::{Known, Phase, Rule, Why};
 
 /// Longer than an ordinary start of k3s. Until it has passed, a server that does not serve blocks no remedy.
 const START_TIME: Duration = Duration::from_secs(120);
+/// How much longer a server may be down while another tool restarts it. That tool would wait for it for ever.
+const OUTSIDE_RESTART_GRACE: Duration = Duration::from_secs(15 * 60);
 
 /// The healer's rules. The first match decides; if none matches, a vacancy is filled.
 const HEALING_RULES: [fn(&Healer<'_>) -> Option<Advice>; 11] = [
@@ -401,6 +403,13 @@ fn find_reason_to_keep(healer: &Healer<'_>, server: &JudgedServer, diagnosis: &s
             format!("replaced after {} s without a sign of life", healer.settings.healing.grace.as_secs())
         };
         let next = pause::advise_if_paused(healer.seen).unwrap_or(next.into());
+        return Some(Why::new(Rule::ServerSilent, diagnosis.to_owned(), next));
+    }
+    let limit = healer.settings.healing.grace + OUTSIDE_RESTART_GRACE;
+    let may_return =
+        server.verdict != Verdict::Gone && !wants_to_rejoin && healer.verdict_age(server) < limit;
+    if may_return && let Some(excuse) = healer.seen.condition.outside_restarts.find_excuse(name) {
+        let next = format!("{excuse}, so it is replaced only after {} s", limit.as_secs());
         return Some(Why::new(Rule::ServerSilent, diagnosis.to_owned(), next));
     }
     if !replaceable {

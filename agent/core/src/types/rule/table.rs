@@ -823,6 +823,10 @@ rules! {
             "`healing.wait-for` has not been met for `healing.wait-limit-s`"
             | "keeps planned restarts, reboots and removals waiting. Healing and rollbacks continue"
             | "repair the object that `muster why` names. If the entry is wrong, or you accept the risk, [change the setting](maintenance.md#wait-for-storage)";
+        OtherToolStuck "other-tool-stuck" Person:
+            "kured or system-upgrade-controller has been at work on the same node for 30 minutes"
+            | "restarts no server, and reboots no machine"
+            | "find out why [that tool](adopt.md#other-tools) does not finish. If it has given up, run the command that `muster why` shows";
         RebootOverdue "reboot-overdue" Person [Urgent]:
             "a machine has not come back from its reboot within `healing.grace-s`"
             | "reboots no other machine. Upgrades, settings changes and rotations no longer wait for the reboot"

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::*;
 use crate::decide::heal::{Evidence, HealSeen, Membership, OwnServer, Reach, VolumeState};
 use crate::decide::tests::{alone, pause, record, settings, view};
+use crate::feature::{OutsideRestart, OutsideRestarts};
 use crate::founding::testing::{certificate, id};
 use crate::gossip::{Claim, Fitness, Peer, Role, WantedRole};
 use crate::types::{Datastore, Instant, Known, MemberSeen, NodeId, NodeReady, ParametersHash, Phase};
@@ -18,6 +19,7 @@ struct World {
     mode: HealingMode,
     with_local_volumes: Vec<u8>,
     are_orders_ignored: bool,
+    outside_restarts: OutsideRestarts,
 }
 
 fn address(n: u8) -> IpAddr {
@@ -78,6 +80,7 @@ fn world(servers: u8, agents: u8) -> World {
         mode: HealingMode::Auto,
         with_local_volumes: Vec::new(),
         are_orders_ignored: false,
+        outside_restarts: OutsideRestarts::default(),
     };
     for n in 2..=servers {
         world.hears(claim(n, Role::Server), true);
@@ -136,6 +139,7 @@ impl World {
         let claims = self.with_local_volumes.iter().map(|n| (name(*n), vec!["default/db".to_owned()]));
         seen.condition.local_pvcs = Some(claims.collect());
         seen.condition.are_orders_ignored = self.are_orders_ignored;
+        seen.condition.outside_restarts = self.outside_restarts.clone();
         view(&mut seen).peers = self.peers.clone();
         record(&mut seen).certificate = Some(certificate(1));
         let (certificate, members) = (&certificate(1), &self.members);
@@ -957,4 +961,22 @@ fn a_cause_that_most_servers_share_replaces_none() {
         world.hears(Claim { api: Some(false), is_excused: Some(false), ..claim(n, Role::Server) }, true);
     }
     assert_eq!(world.advice_after(3_000), waits("removal-refused"));
+}
+
+#[test]
+fn a_server_that_another_tool_restarts_gets_a_quarter_of_an_hour_more() {
+    let restarting = |n| {
+        OutsideRestarts::Listed(vec![OutsideRestart { tool: "kured", node: name(n), remedy: String::new() }])
+    };
+    for (outside_restarts, seconds) in [
+        (restarting(3), 1_200),
+        (OutsideRestarts::Unread("no answer".into()), 1_200),
+        (restarting(2), 300),
+        (OutsideRestarts::Unwatched, 300),
+    ] {
+        let mut world = World { outside_restarts, ..world(3, 1) };
+        world.dies(3);
+        assert_eq!(world.advice_after(seconds - 1), ("server-silent".to_owned(), None));
+        assert_eq!(world.advice_after(seconds), acts("server-removed", 3));
+    }
 }
