@@ -32,6 +32,8 @@ const EXPIRY_MARGIN: Duration = Duration::from_millis(700);
 /// How long a voluntary release of the address waits for requests to finish. New clients wait meanwhile.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often a machine that does not hold the address checks that no other program has added it.
+const FOREIGN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a machine that could not add the address leaves it to the others.
 const FAILURE_PAUSE: Duration = Duration::from_secs(30);
 const API_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -89,6 +91,12 @@ struct Assigned {
     renew_at: Instant,
     /// None where HAProxy listens at every address.
     proxy: Option<ApiProxy>,
+}
+
+/// Why a machine has stopped taking part in the election.
+enum Exit {
+    Ended,
+    FoundForeignAddress,
 }
 
 /// Whether the address must be added or renewed now.
@@ -152,8 +160,14 @@ impl Candidate {
         loop {
             let fault = match Interface::of(address, self.checker.reader.own_address) {
                 Err(error) => describe_unassigned(address, &error),
+                // Without adverts from here, a holder takes this machine for a rival, and gives way.
+                Ok(interface) if self.is_foreign(&assigned) => {
+                    self.publish(interface.mac, None);
+                    describe_foreign(address)
+                }
                 Ok(interface) => match self.elect(interface, inputs, &mut assigned).await {
-                    Ok(()) => return,
+                    Ok(Exit::Ended) => return,
+                    Ok(Exit::FoundForeignAddress) => continue,
                     Err(error) => Why::new(
                         Rule::FloatingAddressFailed,
                         format!("cannot ask the network who has {address}: {error}"),
@@ -177,17 +191,24 @@ impl Candidate {
         interface: Interface,
         updates: &mut watch::Receiver<CandidateInputs>,
         assigned: &mut Option<Assigned>,
-    ) -> io::Result<()> {
+    ) -> io::Result<Exit> {
         let floating = SocketAddr::new(self.address, self.checker.gossip_port);
         let mut link = Link::open(interface.clone(), floating, self.mailbox.clone(), self.contacts.clone())?;
         let began = clock::now();
         let mut election = self.begin_election(began, interface.mac, assigned);
         let mut paused_until = Instant::ZERO;
+        let mut foreign_check_at = began + FOREIGN_CHECK_INTERVAL;
 
         loop {
             let now = clock::now();
             let inputs = *updates.borrow_and_update();
             assigned.take_if(|assigned| now >= assigned.expires_at);
+            if now >= foreign_check_at {
+                foreign_check_at = now + FOREIGN_CHECK_INTERVAL;
+                if self.is_foreign(assigned) {
+                    return Ok(Exit::FoundForeignAddress);
+                }
+            }
             let is_held = self.is_held(assigned);
 
             // A task that is ending withdraws from the election, so that it is not chosen as a successor.
@@ -234,11 +255,11 @@ impl Candidate {
 
             if inputs.ending.is_some() && !election.is_handing_over() {
                 end_proxy(assigned.take()).await;
-                return Ok(());
+                return Ok(Exit::Ended);
             }
             tokio::select! {
                 waited = link.wait() => waited?,
-                changed = updates.changed() => if changed.is_err() { return Ok(()) },
+                changed = updates.changed() => if changed.is_err() { return Ok(Exit::Ended) },
                 () = tokio::time::sleep(election.next_round() - clock::now()) => {}
             }
         }
@@ -265,6 +286,11 @@ impl Candidate {
 
     fn is_delegated(&self) -> bool {
         self.engine == Engine::HaproxyKeepalived
+    }
+
+    /// Whether a program that Muster does not manage has put the address on this machine.
+    fn is_foreign(&self, assigned: &Option<Assigned>) -> bool {
+        assigned.is_none() && !self.is_delegated() && leftover::is_foreign(&self.run_dir, self.address)
     }
 
     fn is_held(&self, assigned: &Option<Assigned>) -> bool {
@@ -401,6 +427,17 @@ impl Candidate {
             self.checker.reader.wake.notify_one();
         }
     }
+}
+
+fn describe_foreign(address: IpAddr) -> Why {
+    Why::new(
+        Rule::FloatingAddressTaken,
+        format!(
+            "another program, such as kube-vip, has put {address} (api.floating-address) on this machine"
+        ),
+        "Muster leaves it there, and takes over once it is gone. Remove that program, or keep it and run: muster \
+         config unset api.floating-address. See docs/adopt.md#other-tools",
+    )
 }
 
 fn describe_unassigned(address: IpAddr, cause: &impl std::fmt::Display) -> Why {

@@ -31,6 +31,19 @@ pub(super) fn exists(run_dir: &Path, address: IpAddr) -> bool {
     read(run_dir) == Some(address) && is_assigned(address)
 }
 
+/// Whether another program has put the address on this machine. Muster must not hold it at the moment.
+pub(super) fn is_foreign(run_dir: &Path, address: IpAddr) -> bool {
+    let Ok(all) = netif::addresses() else { return false };
+    if all.iter().any(|entry| entry.ip == address) {
+        return read(run_dir) != Some(address);
+    }
+    // Muster's own has expired, so the record must not claim the next one that appears.
+    if read(run_dir) == Some(address) {
+        forget(run_dir);
+    }
+    false
+}
+
 pub(super) fn record(run_dir: &Path, address: IpAddr) {
     if read(run_dir) != Some(address)
         && let Err(error) = fs::write_volatile(&path(run_dir), address.to_string().as_bytes(), 0o644)
@@ -73,6 +86,19 @@ fn find_interfaces(address: IpAddr) -> anyhow::Result<Vec<Interface>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_address_is_foreign_unless_muster_has_added_it() {
+        let run_dir = tempfile::tempdir().unwrap();
+        let (run_dir, assigned, absent) = (run_dir.path(), [127, 0, 0, 1].into(), [192, 0, 2, 77].into());
+        assert!(is_foreign(run_dir, assigned));
+        record(run_dir, assigned);
+        assert!(!is_foreign(run_dir, assigned));
+
+        record(run_dir, absent);
+        assert!(!is_foreign(run_dir, absent));
+        assert_eq!(read(run_dir), None);
+    }
 
     #[test]
     fn an_address_is_left_over_only_if_it_is_recorded_and_on_an_interface() {

@@ -1579,7 +1579,7 @@ rules! {
             | "keeps running"
             | "`muster discarded` lists the data. `muster discarded --remove --yes` deletes all but the newest";
         FloatingAddressTaken "floating-address-taken" Either [Alert]:
-            "another machine already uses the API's [floating address](api-address.md); `muster why` shows its MAC address"
+            "another machine already uses the API's [floating address](api-address.md); `muster why` shows its MAC address. Or [another program](adopt.md#other-tools) has put it on this machine"
             | "keeps checking, and takes the address when it is free"
             | "if that is a server whose Muster is stopped, start Muster there. Otherwise take the address from that machine, or set another one with `muster config set`";
         FloatingAddressOutside "floating-address-outside" Person:

@@ -45,6 +45,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         give_way_to_mute_rival,
     ),
     Scenario::new(
+        "address-kube-vip",
+        "kube-vip adds the address on a server: the holder gives way, Muster leaves it alone, and takes over when it is gone",
+        give_way_to_kube_vip,
+    ),
+    Scenario::new(
         "address-database",
         "servers on a PostgreSQL have a floating address: its holder loses its power, and the database is away for a while",
         database,
@@ -103,6 +108,32 @@ fn give_way_to_mute_rival(ctx: &mut Context) -> Result<()> {
 
     rival.shell("systemctl start muster")?;
     ctx.formed(&lab, &lab.hosts, 3, 60).map(drop)
+}
+
+fn give_way_to_kube_vip(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(3).file(SETTINGS.0, SETTINGS.1).up()?;
+    let first = holder(ctx, &lab, "a server has the address", 30, None)?;
+    let leader = &without(&lab, &first)[0];
+
+    leader.shell(&format!("ip address add {ADDRESS}/32 dev host0 preferred_lft 0"))?;
+    holder(ctx, &lab, "only kube-vip's leader has the address", 40, Some(&first))?;
+    leader.shell("systemctl restart muster")?;
+    ctx.until("the other program is reported", 20, || {
+        Ok(leader.shell("muster health --all; true")?.contains("kube-vip").then_some(()))
+    })?;
+    ctx.throughout(6, || {
+        let shown = leader.shell(&format!("ip address show to {ADDRESS}"))?;
+        ensure!(shown.contains("valid_lft forever"), "Muster has changed kube-vip's address: {shown}");
+        ensure!(holders(&lab.net(), &lab.hosts) == [leader.index], "a second machine has the address");
+        Ok(())
+    })?;
+
+    leader.shell(&format!("ip address delete {ADDRESS}/32 dev host0"))?;
+    holder(ctx, &lab, "Muster has taken the address", 30, None)?;
+    answers(ctx, &lab)?;
+    ctx.until("the report ends", 20, || {
+        Ok((!leader.shell("muster health --all; true")?.contains("kube-vip")).then_some(()))
+    })
 }
 
 fn hand_over_direct_clients(ctx: &mut Context) -> Result<()> {
