@@ -2,6 +2,8 @@
 //! `controller` is a client with the certificate of k3s's network policy controller, which may read more than a
 //! kubelet. ServiceLB is k3s's load balancer: for each LoadBalancer Service, its pods forward host ports.
 
+mod balancers;
+
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
@@ -11,6 +13,8 @@ use muster_core::types::labels::POD_TEST;
 use muster_kube::objects::pod::{Pod, on_node};
 use muster_kube::prelude::*;
 use muster_policies::pod_tests::network::{Policies, Target};
+
+pub use self::balancers::find_balancers;
 
 const DNS_SERVICE: &str = "kube-dns";
 /// The `resourceVersion` with which the API answers from its cache.
@@ -27,6 +31,8 @@ pub struct NetworkTargets {
     pub sources: Vec<SourcePod>,
     pub addresses: Vec<(Target, SocketAddr)>,
     pub policies: Policies,
+    /// The namespace and the name of each Service for which ServiceLB has a pod on one of these machines.
+    pub on_service_lb: BTreeSet<(String, String)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,11 +94,14 @@ fn parse_cluster_address(service: &Service, port: u16) -> Option<SocketAddr> {
     parse_address(service.spec.as_ref()?.cluster_ip.as_deref(), port)
 }
 
+fn has_source_ranges(service: &Service) -> bool {
+    let ranges = service.spec.as_ref().and_then(|spec| spec.load_balancer_source_ranges.as_ref());
+    ranges.is_some_and(|ranges| !ranges.is_empty()) || service.metadata.annotation(SOURCE_RANGES).is_some()
+}
+
 /// Where the node of this ServiceLB pod must answer HTTP. `None` if the node may rightly refuse a client.
 fn find_http_address(pod: &Pod, service: &Service, endpoints: &Endpoints) -> Option<SocketAddr> {
     let spec = service.spec.as_ref()?;
-    let is_restricted = spec.load_balancer_source_ranges.as_ref().is_some_and(|ranges| !ranges.is_empty())
-        || service.metadata.annotation(SOURCE_RANGES).is_some();
     let has_ready_backend = match spec.external_traffic_policy.as_deref() {
         Some("Local") => list_ready(endpoints).any(|address| address.node_name.as_deref() == pod.node_name()),
         _ => endpoints.subsets.as_ref().is_some_and(|subsets| !subsets.is_empty()),
@@ -100,7 +109,7 @@ fn find_http_address(pod: &Pod, service: &Service, endpoints: &Endpoints) -> Opt
 
     let address = parse_address(pod.status().host_ip.as_deref(), 80)?;
     let has_same_ip_family = parse_cluster_address(service, 80)?.is_ipv4() == address.is_ipv4();
-    (has_ready_backend && has_same_ip_family && !is_restricted).then_some(address)
+    (has_ready_backend && has_same_ip_family && !has_source_ranges(service)).then_some(address)
 }
 
 async fn find_policies(api: &KubeReader<'_>, namespace: &str) -> Result<Policies, KubeError> {
@@ -192,6 +201,7 @@ pub async fn find_network_targets(
     peers: &[String],
 ) -> Result<NetworkTargets, KubeError> {
     let own_pods = list_system_pods(controller, node).await?;
+    let mut on_service_lb = BTreeSet::from_iter(own_pods.iter().filter_map(find_service_of));
     let mut addresses = Vec::new();
     let mut add_if_found = |target: Target, address: Option<SocketAddr>| {
         if let Some(address) = address {
@@ -203,6 +213,7 @@ pub async fn find_network_targets(
     add_if_found(Target::Dns, find_dns_address(api, controller, &own_pods).await?);
     for peer in peers {
         let pods = list_system_pods(controller, peer).await?;
+        on_service_lb.extend(pods.iter().filter_map(find_service_of));
         let pod_address = list_steady_pods(&pods)
             .find_map(|pod| parse_address(pod.status().pod_ip.as_deref(), CLOSED_PORT));
         add_if_found(Target::Machine(peer.clone()), pod_address);
@@ -215,7 +226,7 @@ pub async fn find_network_targets(
         .collect();
 
     let policies = find_policies(controller, "kube-system").await?;
-    Ok(NetworkTargets { sources, addresses, policies })
+    Ok(NetworkTargets { sources, addresses, policies, on_service_lb })
 }
 
 #[cfg(test)]

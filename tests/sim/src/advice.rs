@@ -266,6 +266,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::OutOfMemory, REPORT),
     (Rule::PodTest, Looks),
     (Rule::PodsDoNotStart, Outside("there are no pods in the simulator")),
+    (Rule::IngressElsewhere, Outside("there are no pods in the simulator")),
     (Rule::IngressUnchecked, Outside("there are no pods in the simulator")),
     (Rule::PodNetwork, Outside("there are no pods in the simulator")),
     (Rule::SettingsStalled, Restores),

@@ -93,6 +93,11 @@ impl Proposal {
         }
         print_effects(&self.effects, status);
         print_file_notes(&self.before.revision, &self.after);
+        if let Some(note) = self.after.settings.explain_api_only_address()
+            && self.before.settings.explain_api_only_address().as_ref() != Some(&note)
+        {
+            paragraph!("{note}");
+        }
         print_overrides(&self.effects, overview);
     }
 }

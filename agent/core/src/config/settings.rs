@@ -424,6 +424,25 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// A note for an operator who might expect the ingress at the floating address. Only ServiceLB puts it there,
+    /// and a CNI plugin that replaces kube-proxy serves ServiceLB's ports only at a node's main address.
+    pub fn explain_api_only_address(&self) -> Option<String> {
+        let address = self.floating_address?;
+        let lacks_kube_proxy =
+            self.k3s.server_config.get("disable-kube-proxy").is_some_and(|value| *value == true);
+        let (missing, other) = if self.k3s.disable.iter().any(|add_on| add_on == "servicelb") {
+            ("ServiceLB", "the address that your load balancer gives the ingress")
+        } else if lacks_kube_proxy {
+            ("kube-proxy", "the addresses of the ingress")
+        } else {
+            return None;
+        };
+        Some(format!(
+            "Without {missing}, the floating address {address} serves only the API. For your sites, use {other}: \
+             EXTERNAL-IP in kubectl get services -A"
+        ))
+    }
+
     /// All keys of the cluster; none on a machine with a worker token.
     pub fn cluster_keys(&self) -> Option<ClusterKeys> {
         self.token.cluster_keys(&self.cluster)

@@ -1,5 +1,7 @@
 //! The parts of a claim that features write. A feature has one part at most, and can change no other field.
 
+use std::net::IpAddr;
+
 use crate::config::revisions::RevisionClaim;
 use crate::gossip::{
     BackupClaim, Claim, Defragmentation, FailoverClaim, KeysClaim, PodNetworkClaim, PodTestClaim,
@@ -91,6 +93,7 @@ impl ClaimPart for PasswordsPart {
 pub struct PodTestsPart {
     pub test: Option<PodTestClaim>,
     pub network: Option<PodNetworkClaim>,
+    pub unannounced: Vec<IpAddr>,
 }
 
 impl ClaimPart for PodTestsPart {
@@ -99,6 +102,7 @@ impl ClaimPart for PodTestsPart {
     fn write_to(self, claim: &mut Claim) {
         claim.restart.pod_test = self.test.map(Box::new);
         claim.restart.pod_network = self.network.map(Box::new);
+        claim.restart.unannounced = self.unannounced;
     }
 }
 

@@ -174,6 +174,9 @@ pub struct RestartClaim {
     pub pod_test: Option<Box<PodTestClaim>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_network: Option<Box<PodNetworkClaim>>,
+    /// The addresses of load balancers for which nobody answers its ARP requests.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unannounced: Vec<IpAddr>,
     /// Published by servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agents_wait: Option<AgentsWait>,

@@ -33,7 +33,7 @@
 //! | the admission policy | `node_protection.rs` | on a server that serves | 10 s | |
 //! | leftovers in the API | `leftovers.rs` | on the healer | 5 min; 15 s after a change | |
 //! | clues in k3s's log | `pod_tests/mod.rs` | while the pod test fails | 30 s | |
-//! | the pods' network | `pod_tests/prober.rs` | on a Ready member with flannel | 60 s; 2 to 20 s while it fails | 150 s |
+//! | the pods' network | `pod_tests/prober.rs` | on a Ready member | 60 s; 2 to 20 s while it fails | 150 s |
 //! | check of the store | `backups/store_check.rs` | with a store, on a server or a possible one | a day; 5 s to 5 min while it fails | |
 //! | k3s's sources | `backups/sources.rs` | on a server that serves, with automatic restores | a day | |
 //! | heartbeat | `backups/heartbeat.rs` | with a store, on a server that serves | 60 s | |

@@ -6,7 +6,7 @@ mod prober;
 mod tester;
 mod visitor;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use muster_core::k3s::K3sRole;
 use muster_core::types::labels::POD_TEST;
 use muster_k3s::service::proxy;
 use muster_k3s::service::repeated_error::find_repeated_error;
+use muster_policies::pod_tests::balancers::remark_on_floating_address;
 use muster_policies::pod_tests::network::{list_peers, remark_on_visitors};
 use muster_policies::pod_tests::{Assignment, LogClues, PodAnswer, PodReading, PodTests, list_assignments};
 use muster_requests::test_pod::is_fault_taint;
@@ -122,6 +123,10 @@ impl Driver for PodTestDriver {
         // A round of network probes also connects to the ingress, as a visitor from outside does.
         if let Some(round) = &seen.own.reading.round {
             supplies.warnings.extend(remark_on_visitors(seen.shared(), round, &seen.own.test.network));
+            let floating = self.peers.borrow().floating;
+            supplies
+                .warnings
+                .extend(floating.and_then(|floating| remark_on_floating_address(floating, round)));
         }
     }
 }
@@ -140,14 +145,13 @@ impl PodTestDriver {
         };
         let taint =
             node.and_then(|node| node.taints.iter().map(|taint| &taint.key).find(|key| is_fault_taint(key)));
-        let backend = &context.settings.k3s.flannel_backend;
 
         PodReading {
             runtime: containerd::read_runtime(&context.k3s().paths),
             answer,
             suspicion: taint.cloned().or_else(|| context.health.stuck_pod()),
             log: self.log.get(clock::now()),
-            flannel_backend: (backend != "none").then(|| backend.clone()),
+            flannel_backend: Some(context.settings.k3s.flannel_backend.clone()),
             round: self.network.get(clock::now()),
             now_unix: clock::wall_seconds(),
         }
@@ -163,7 +167,9 @@ impl PodTestDriver {
         // Where the cluster has dedicated load balancers, they hold the floating address instead of the servers.
         let servers_hold_address = role == K3sRole::Server && !seen.heard().any(|peer| peer.balances);
         let floating = if servers_hold_address { context.settings.floating_address } else { None };
-        let wanted = Peers { machines: list_peers(seen.shared()), floating };
+        // It takes two machines to miss an announcement, so agents help only a single server.
+        let probes_balancers = role == K3sRole::Server || seen.other_servers().count() < 2;
+        let wanted = Peers { machines: list_peers(seen.shared()), floating, probes_balancers };
         if *self.peers.borrow() != wanted {
             self.peers.send_replace(wanted);
         }
@@ -178,6 +184,8 @@ impl PodTestDriver {
             peers: self.peers.subscribe(),
             targets: None,
             failed_rounds: 0,
+            unannounced_rounds: 0,
+            balanced_services: BTreeSet::new(),
         });
     }
 }

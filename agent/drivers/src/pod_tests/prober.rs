@@ -1,5 +1,6 @@
 //! Periodically probes the pod network, DNS and the ingress from this machine. A round probes each target once.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -9,13 +10,13 @@ use muster_k3s::service::network_probe::{self, NetworkProbe};
 use muster_k3s::service::pod_network::find_namespace;
 use muster_policies::pod_tests::network::{ProbeResult, Round, Target};
 use muster_requests::network_targets::{
-    NetworkTargets, SourcePod, find_network_targets, find_portless_service,
+    NetworkTargets, SourcePod, find_balancers, find_network_targets, find_portless_service,
 };
 use muster_sys::edge::systemd::InitKind;
 use muster_sys::edge::{clock, task};
 use tokio::sync::watch;
 
-use super::visitor::visit;
+use super::visitor::{is_announced, visit};
 use muster_daemon::engine::client::Reader;
 use muster_daemon::engine::tasks::{Output, Sensor};
 
@@ -25,6 +26,8 @@ const STEADY_INTERVAL: Duration = Duration::from_secs(60);
 /// After a failure, the interval grows by this step with each round.
 const RETRY_STEP: Duration = Duration::from_secs(2);
 const LONGEST_RETRY_INTERVAL: Duration = Duration::from_secs(20);
+/// Enough quick rounds for a failure to count as lasting. The machine that announces an address misses it for ever.
+const MOST_UNANNOUNCED_ROUNDS: u32 = 10;
 /// How long the list of targets is cached at most. A failed round clears the cache.
 const TARGETS_LIFETIME: Duration = Duration::from_secs(600);
 
@@ -34,6 +37,8 @@ pub(super) struct Peers {
     pub(super) machines: Vec<String>,
     /// The floating address (virtual IP), if this machine is a server, and servers hold that address.
     pub(super) floating: Option<IpAddr>,
+    /// Whether it probes the addresses of load balancers other than ServiceLB.
+    pub(super) probes_balancers: bool,
 }
 
 pub(super) struct Prober {
@@ -47,6 +52,10 @@ pub(super) struct Prober {
     /// When the targets were last read from the API, and those targets.
     pub(super) targets: Option<(Instant, NetworkTargets)>,
     pub(super) failed_rounds: u32,
+    /// The latest rounds in a row in which only announcements were missing.
+    pub(super) unannounced_rounds: u32,
+    /// The Services that have had an address from such a load balancer.
+    pub(super) balanced_services: BTreeSet<String>,
 }
 
 impl Prober {
@@ -61,13 +70,21 @@ impl Prober {
             }
         }
 
-        let Peers { machines: peers, floating } = self.peers.borrow_and_update().clone();
+        let Peers { machines: peers, floating, probes_balancers } = self.peers.borrow_and_update().clone();
         let api = self.reader.kube().required("k3s has not written its certificates")?;
         let controller = api.as_network_controller(&self.reader.paths).required("k3s has no controller")?;
         let mut targets = find_network_targets(&api, &controller, &self.node, &peers).await?;
         let has_ingress = targets.addresses.iter().any(|(target, _)| *target == Target::OwnIngress);
         if has_ingress && let Some(floating) = floating {
             targets.addresses.push((Target::FloatingIngress, SocketAddr::new(floating, HTTP_PORT)));
+        }
+        if probes_balancers {
+            match find_balancers(&api, &controller, &targets.on_service_lb).await {
+                Ok(found) => {
+                    targets.addresses.extend(drop_never_assigned(found, &mut self.balanced_services))
+                }
+                Err(error) => tracing::debug!("the addresses of load balancers were not read: {error}"),
+            }
         }
         if self.reader.role == K3sRole::Server {
             // A "portless" Service is a LoadBalancer Service whose port another pod has taken on the nodes.
@@ -111,7 +128,7 @@ impl Prober {
 
     async fn probe_all_targets(&mut self) -> anyhow::Result<Round> {
         let began = clock::now();
-        let NetworkTargets { sources, mut addresses, policies } = self.load_targets(began).await?;
+        let NetworkTargets { sources, mut addresses, policies, .. } = self.load_targets(began).await?;
         self.add_dns_targets(&mut addresses).await;
 
         let name = format!("kubernetes.default.svc.{}", self.cluster_domain);
@@ -140,7 +157,23 @@ impl Prober {
                     results.push(ProbeResult { target, address, error });
                     continue;
                 }
-                Target::OwnIngress | Target::Ingress(_) | Target::FloatingIngress => {
+                Target::Unassigned(_) => {
+                    let error = Some("its load balancer has withdrawn it".to_owned());
+                    results.push(ProbeResult { target, address, error });
+                    continue;
+                }
+                Target::Announcement(_) => {
+                    if let Some(is_announced) = is_announced(self.address, address.ip()).await {
+                        let error = (!is_announced).then(|| "no answer to ARP".to_owned());
+                        results.push(ProbeResult { target, address, error });
+                    }
+                    continue;
+                }
+                Target::OwnIngress
+                | Target::Ingress(_)
+                | Target::FloatingIngress
+                | Target::Balancer(_)
+                | Target::OutsideBalancer(_) => {
                     results.extend(self.visit_ingress(target, address).await);
                     continue;
                 }
@@ -178,6 +211,16 @@ impl Prober {
     }
 }
 
+/// A Service that has never had an address is no fault, because a cluster need not have a load balancer.
+fn drop_never_assigned(
+    mut found: Vec<(Target, SocketAddr)>,
+    assigned: &mut BTreeSet<String>,
+) -> Vec<(Target, SocketAddr)> {
+    found.retain(|(target, _)| !matches!(target, Target::Unassigned(name) if !assigned.contains(name)));
+    assigned.extend(found.iter().filter_map(|(target, _)| target.balanced_service()).map(str::to_owned));
+    found
+}
+
 impl Sensor for Prober {
     type Reading = Option<Round>;
     const MAX_AGE: Duration = Duration::from_secs(150);
@@ -195,8 +238,12 @@ impl Sensor for Prober {
                 if round.source.is_none() {
                     self.targets = None;
                 }
+                let is_only_unannounced = failure.is_some()
+                    && round.list_failures().all(|failure| matches!(failure.target, Target::Announcement(_)));
+                self.unannounced_rounds =
+                    if is_only_unannounced { self.unannounced_rounds.saturating_add(1) } else { 0 };
                 output.publish(Some(round));
-                failure.is_none()
+                failure.is_none() || self.unannounced_rounds > MOST_UNANNOUNCED_ROUNDS
             }
             Err(error) => {
                 tracing::debug!("the pods' network was not probed: {error:#}");
@@ -238,6 +285,16 @@ mod tests {
         assert_eq!([1, 10, 100].map(|rounds| choose_retry_interval(rounds).as_secs()), [2, 20, 60]);
     }
 
+    #[test]
+    fn a_service_without_an_address_counts_only_if_it_had_one() {
+        let mut assigned = BTreeSet::new();
+        let mut count =
+            |target| drop_never_assigned(vec![(target, (address(200), 80).into())], &mut assigned).len();
+        assert_eq!(count(Target::Unassigned("web".into())), 0);
+        assert_eq!(count(Target::Balancer("web".into())), 1);
+        assert_eq!(count(Target::Unassigned("web".into())), 1);
+    }
+
     const SYSTEM: &str = "/api/v1/namespaces/kube-system";
 
     fn build_prober(real: &mut RealWorld, peers: &watch::Sender<Peers>) -> Prober {
@@ -255,6 +312,8 @@ mod tests {
             peers: peers.subscribe(),
             targets: None,
             failed_rounds: 0,
+            unannounced_rounds: 0,
+            balanced_services: BTreeSet::new(),
         }
     }
 
@@ -291,7 +350,11 @@ mod tests {
     fn a_complete_list_of_targets_is_kept_for_as_long_as_the_prober_had_run() {
         let machine = build_cluster();
         machine.call_engine(async |real, _| {
-            let peers = watch::Sender::new(Peers { machines: Vec::new(), floating: Some(address(100)) });
+            let peers = watch::Sender::new(Peers {
+                machines: Vec::new(),
+                floating: Some(address(100)),
+                probes_balancers: true,
+            });
             let mut prober = build_prober(real, &peers);
             let mut is_read_at = async |second| {
                 let targets = prober.load_targets(Instant::from_secs(second)).await.unwrap();

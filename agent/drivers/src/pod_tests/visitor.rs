@@ -5,7 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use muster_k3s::service::network_probe::{ANSWER_TIMEOUT, describe_error};
+use muster_sys::edge::address::floating::Interface;
+use muster_sys::edge::address::lan::Lan;
 use muster_sys::edge::exec;
+use muster_sys::edge::net::netif;
 use tokio::net::TcpSocket;
 use tokio::time::timeout;
 
@@ -23,6 +26,20 @@ pub(super) async fn visit(from: IpAddr, to: IpAddr, conntrack: Option<&Path>) ->
         first_error.get_or_insert(describe_error(&error));
     }
     first_error
+}
+
+/// Whether another machine answers ARP for the address. `None` if that says nothing: the address is on this machine,
+/// or not in its subnet. It is also `None` for IPv6, because MetalLB ignores a solicitation without a sender.
+pub(super) async fn is_announced(node: IpAddr, address: IpAddr) -> Option<bool> {
+    let own = netif::addresses().ok()?;
+    let is_in_subnet =
+        own.iter().any(|entry| entry.ip == node && netif::is_in_network(address, node, entry.prefix));
+    if address.is_ipv6() || !is_in_subnet || own.iter().any(|entry| entry.ip == address) {
+        return None;
+    }
+
+    let mut lan = Lan::open(Interface::of(address, node).ok()?, address).ok()?;
+    Some(lan.find_mac().await.ok()?.is_some())
 }
 
 async fn connect(from: IpAddr, to: SocketAddr, conntrack: Option<&Path>) -> io::Result<()> {

@@ -21,8 +21,12 @@ const MAX_REPLY_BYTES: usize = 40_000;
 /// Whether a server's claim has changed in a way that agents act on: a revision, an upgrade, a pause or a token.
 pub(crate) fn has_news_for_agents(last: &Claim, next: &Claim) -> bool {
     // Ignore the results of pod probes, because they change too often in a large cluster.
-    let without_probes =
-        |claim: &Claim| RestartClaim { pod_test: None, pod_network: None, ..claim.restart.clone() };
+    let without_probes = |claim: &Claim| RestartClaim {
+        pod_test: None,
+        pod_network: None,
+        unannounced: Vec::new(),
+        ..claim.restart.clone()
+    };
     next.role == Role::Server
         && (without_probes(last) != without_probes(next)
             || last.k3s_version != next.k3s_version

@@ -6,6 +6,7 @@
 //!
 //! The result never changes the machine's phase, so it cannot delay healing.
 
+pub mod balancers;
 pub mod network;
 mod step;
 
@@ -75,7 +76,11 @@ impl Feature for PodTests {
     fn claim(seen: View<'_, Self>, _: Role) -> Option<PodTestsPart> {
         let status = &seen.own.test;
         let network = status.network.fault.as_ref().map(|fault| fault.claim.clone());
-        Some(PodTestsPart { test: status.request.clone(), network })
+        Some(PodTestsPart {
+            test: status.request.clone(),
+            network,
+            unannounced: status.network.unannounced.clone(),
+        })
     }
 
     fn report_condition(&self, condition: &mut Condition) {
@@ -122,7 +127,7 @@ pub struct PodReading {
     /// The name of a taint or a stuck pod that casts doubt on this machine. Each new one causes another request.
     pub suspicion: Option<String>,
     pub log: LogClues,
-    /// `None` with a network plug-in other than k3s's, whose policies Muster cannot read.
+    /// The setting, which is `none` with another CNI plugin. Without it, the network is not probed.
     pub flannel_backend: Option<String>,
     /// The latest round of network probes.
     pub round: Option<Round>,

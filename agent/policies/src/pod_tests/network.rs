@@ -7,13 +7,15 @@
 //! healthy machine from replacing the faulty one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use muster_core::feature::View;
 use muster_core::gossip::{Claim, PodNetworkClaim, Role};
 use muster_core::types::{Instant, Rule, Why, brief};
 
+/// flannel's backend if the cluster has another CNI plugin.
+const NO_FLANNEL: &str = "none";
 const MAX_PEERS: usize = 3;
 /// How long a failure must last. This is longer than Kubernetes keeps a dead machine's pods in their Services.
 const FAILURE_DELAY: Duration = Duration::from_secs(60);
@@ -36,6 +38,14 @@ pub enum Target {
     /// The ingress at the address of this other machine.
     Ingress(String),
     FloatingIngress,
+    /// This Service, which has lost the address that a load balancer gave it. It counts as a failure without a probe.
+    Unassigned(String),
+    /// This Service at the address that a load balancer other than ServiceLB gave it, through this node's own proxy.
+    Balancer(String),
+    /// The same through a load balancer outside the cluster, which may refuse the nodes.
+    OutsideBalancer(String),
+    /// An answer to ARP for the address of this Service. Visitors need that, and a node's own proxy does not.
+    Announcement(String),
     Dns,
     /// DNS as a pod with `hostNetwork` reaches it.
     HostDns,
@@ -45,6 +55,16 @@ pub enum Target {
     SearchDomain(String),
     /// This LoadBalancer Service, whose port is taken by other pods. It counts as a failure without a probe.
     PortlessService(String),
+}
+
+impl Target {
+    /// The Service whose load balancer's address is probed.
+    pub fn balanced_service(&self) -> Option<&str> {
+        match self {
+            Self::Balancer(name) | Self::OutsideBalancer(name) | Self::Announcement(name) => Some(name),
+            _ => None,
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,7 +95,12 @@ impl Round {
     pub fn list_failures(&self) -> impl Iterator<Item = &ProbeResult> {
         let is_egress_restricted = self.policies.egress && self.source.is_some();
         let is_excused = move |target: &Target| match target {
-            Target::PortlessService(_) => false,
+            // These do not pass through `kube-system`, or are probed only if the Service's namespace has no policy.
+            Target::PortlessService(_)
+            | Target::Unassigned(_)
+            | Target::Balancer(_)
+            | Target::OutsideBalancer(_)
+            | Target::Announcement(_) => false,
             Target::Service => is_egress_restricted,
             Target::Machine(_) | Target::Dns | Target::HostDns => {
                 is_egress_restricted || self.policies.ingress
@@ -124,6 +149,8 @@ pub struct NetworkSeen {
     pub fault: Option<NetworkFault>,
     /// An ingress that has never answered this machine, and may be open only to a load balancer.
     pub closed_ingress: Option<SocketAddr>,
+    /// The addresses of load balancers whose announcement the last round has missed.
+    pub unannounced: Vec<IpAddr>,
 }
 
 /// Consecutive rounds in which one target has failed.
@@ -148,6 +175,9 @@ impl NetworkTest {
     /// Records and judges the latest round of probes. `backend` is flannel's backend, which the advice depends on.
     pub(super) fn observe(&mut self, seen: View<'_>, backend: &str, round: Option<&Round>) -> NetworkSeen {
         let began_at = *self.began_at.get_or_insert(seen.now);
+        // Another plugin's own policies may explain any failure. It is reported, but must not roll a change back.
+        let affects_pod_test = backend != NO_FLANNEL;
+        self.is_wait_over |= !affects_pod_test;
         let Some(round) = round.filter(|round| round.began_at >= began_at) else {
             if seen.age(began_at) >= ROUND_TIMEOUT {
                 self.is_wait_over = true;
@@ -163,15 +193,22 @@ impl NetworkTest {
         }
 
         // Only lasting failures count against this machine.
-        let lasting_failures = failures.into_iter().filter(|failure| self.has_lasted(&failure.target, round));
+        let lasting_failures = failures.into_iter().filter(|failure| {
+            self.has_lasted(&failure.target, round) && !may_be_announced_here(seen, failure)
+        });
         let (closed_ingresses, faults): (Vec<&ProbeResult>, Vec<&ProbeResult>) =
             lasting_failures.partition(|failure| self.may_be_closed_on_purpose(seen, &failure.target));
 
         NetworkSeen {
             is_probed: true,
-            reach: if is_cut_off(seen, round, &faults) { Reach::CutOff } else { self.presumed_reach() },
+            reach: if affects_pod_test && is_cut_off(seen, round, &faults) {
+                Reach::CutOff
+            } else {
+                self.presumed_reach()
+            },
             fault: describe_fault(seen, backend, round, &faults),
             closed_ingress: closed_ingresses.first().map(|failure| failure.address),
+            unannounced: list_unannounced(round),
         }
     }
 
@@ -184,7 +221,7 @@ impl NetworkTest {
     /// broken ingress is still reported by its own machine. If this machine's firewall has a known problem, the remote
     /// one is assumed to have it too, and the failure is not excused.
     fn may_be_closed_on_purpose(&self, seen: View<'_>, target: &Target) -> bool {
-        matches!(target, Target::Ingress(_) | Target::FloatingIngress)
+        matches!(target, Target::Ingress(_) | Target::FloatingIngress | Target::OutsideBalancer(_))
             && !self.answered_targets.contains(target)
             && seen.core.describe_firewall().is_none()
     }
@@ -226,6 +263,18 @@ impl NetworkTest {
     }
 }
 
+fn list_unannounced(round: &Round) -> Vec<IpAddr> {
+    let missed = round.list_failures().filter(|failure| matches!(failure.target, Target::Announcement(_)));
+    missed.map(|failure| failure.address.ip()).collect()
+}
+
+/// Whether this failure may only mean that this machine announces the address itself, and so does not answer its own
+/// request. It takes a second machine to rule that out.
+fn may_be_announced_here(seen: View<'_>, failure: &ProbeResult) -> bool {
+    matches!(failure.target, Target::Announcement(_))
+        && !seen.live_members().any(|claim| claim.restart.unannounced.contains(&failure.address.ip()))
+}
+
 /// Whether the failures show that this machine is at fault: it cannot reach the API's Service, or any probed machine.
 /// The latter proves nothing if each of those machines reports that it reaches nobody either.
 fn is_cut_off(seen: View<'_>, round: &Round, failures: &[&ProbeResult]) -> bool {
@@ -265,6 +314,13 @@ fn describe_fault(
         Target::FloatingIngress => {
             format!("a visitor does not reach the ingress at the floating address {address}")
         }
+        Target::Unassigned(name) => format!("the LoadBalancer Service {name} has lost its address"),
+        Target::Balancer(name) | Target::OutsideBalancer(name) => {
+            format!("the ingress {name} does not answer at its address {address}")
+        }
+        Target::Announcement(name) => {
+            format!("nobody announces {address}, the address of the ingress {name}")
+        }
         Target::Dns => does_not_reach("the cluster's DNS"),
         Target::HostDns => format!("pods with hostNetwork do not reach the cluster's DNS at {address}"),
         Target::OutsideNames => does_not_reach("a name server for outside names through the cluster's DNS"),
@@ -287,11 +343,31 @@ fn describe_fault(
 }
 
 fn may_be_blocked_by_own_firewall(target: &Target) -> bool {
-    !matches!(target, Target::Ingress(_) | Target::SearchDomain(_) | Target::PortlessService(_))
+    !matches!(
+        target,
+        Target::Ingress(_)
+            | Target::SearchDomain(_)
+            | Target::PortlessService(_)
+            | Target::Unassigned(_)
+            | Target::Announcement(_)
+    )
 }
 
 fn advise(backend: &str, target: &Target) -> String {
     match target {
+        Target::Service | Target::Machine(_) | Target::HostDns | Target::Dns if backend == NO_FLANNEL => {
+            "check the pods of your CNI plugin, and that the firewalls allow its ports between the nodes. If a policy \
+             of that plugin forbids this traffic in kube-system, allow it, or set healing.pod-test to off"
+                .to_owned()
+        }
+        Target::Unassigned(_) | Target::Announcement(_) => {
+            "check the pods and the address pool of your load balancer, such as MetalLB, kube-vip or Cilium. For its \
+             events: kubectl events -A"
+                .to_owned()
+        }
+        Target::OutsideBalancer(_) => {
+            "check that the ingress has a ready pod, and that the load balancer finds its targets healthy".to_owned()
+        }
         Target::Service => {
             "run muster doctor, which checks the firewall, IP forwarding, and whether a VPN or a network manager \
              interferes with pods. Then read what kube-proxy says in k3s's log"
@@ -312,7 +388,9 @@ fn advise(backend: &str, target: &Target) -> String {
         Target::HostDns => "some kernels and network drivers give these packets a wrong checksum in the tunnel. To \
                             test that, run here: ethtool -K flannel.1 tx-checksum-ip-generic off"
             .to_owned(),
-        Target::OwnIngress => "check that the ingress has a ready pod: kubectl get pods -A -o wide".to_owned(),
+        Target::OwnIngress | Target::Balancer(_) => {
+            "check that the ingress has a ready pod: kubectl get pods -A -o wide".to_owned()
+        }
         Target::Ingress(name) => format!(
             "if the ingress has a ready pod, a firewall is the likely cause. Allow TCP ports 80 and 443 to {name}, \
              also from the nodes. Its own firewall must let it forward them to pods. Run there: muster doctor"
@@ -363,7 +441,10 @@ pub fn remark_on_visitors(seen: View<'_>, round: &Round, network: &NetworkSeen) 
     if !is_only_machine {
         return None;
     }
-    let own_ingress = round.results.iter().find(|result| result.target == Target::OwnIngress)?;
+    let own_ingress = round
+        .results
+        .iter()
+        .find(|result| matches!(result.target, Target::OwnIngress | Target::Balancer(_)))?;
     Some(Why::new(
         Rule::IngressUnchecked,
         "this is the only machine, so Muster cannot check that its firewall lets visitors reach the ingress",

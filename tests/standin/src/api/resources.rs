@@ -114,6 +114,7 @@ pub const ALL: &[Resource] = &[
     Resource { group: "helm.cattle.io", ..apps("helmchartconfigs", "HelmChartConfig") },
     Resource { group: "upgrade.cattle.io", ..apps("plans", "Plan") },
     Resource { group: "networking.k8s.io", ..apps("ingresses", "Ingress") },
+    Resource { group: "networking.k8s.io", ..apps("networkpolicies", "NetworkPolicy") },
     Resource { group: "longhorn.io", version: "v1beta2", ..apps("volumes", "Volume") },
 ];
 

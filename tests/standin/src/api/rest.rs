@@ -84,7 +84,7 @@ fn allowed(request: &Request<'_>, target: &Target) -> bool {
     match (user.name.as_str(), target.resource.plural, target.subresource.as_str()) {
         ("system:k3s-controller", "nodes", "status") => request.method == "PATCH",
         ("system:k3s-controller", "nodes" | "endpointslices" | "endpoints" | "pods", "") => reads,
-        ("system:k3s-controller", "namespaces", "") => lists,
+        ("system:k3s-controller", "namespaces" | "networkpolicies", "") => lists,
         ("system:kube-proxy", "nodes", "") => reads,
         ("system:kube-proxy", "services" | "endpoints" | "endpointslices", "") => lists,
         ("system:kube-proxy", "events", "") => matches!(request.method, "POST" | "PUT" | "PATCH"),

@@ -192,6 +192,7 @@ fn make_user_data(
     let mut notes: Vec<String> = loaded.notes.iter().map(|note| format!("Warning: {note}")).collect();
     notes.extend(pool::check(args, &files, cluster)?);
     notes.extend(floating_address::check(settings)?);
+    notes.extend(settings.explain_api_only_address());
     notes.extend(warnings);
     notes.extend(storage::leave_out_local_path(args, &settings.k3s, &mut files));
     notes.extend(args.from.as_deref().and_then(program::warn_of_localhost));

@@ -205,6 +205,10 @@ rules! {
             "no other machine can check that the firewall lets clients reach the ingress, because the cluster has only one machine, or another machine's ingress has never answered"
             | "connects to the ingress from the machine itself"
             | "open your site from another computer";
+        IngressElsewhere "ingress-elsewhere" Either [Remark]:
+            "a load balancer other than ServiceLB, such as MetalLB, has given the ingress its own address, so the floating address serves only the API"
+            | "probes the ingress at its own address"
+            | "point the DNS names of your sites at the address that `muster why` shows";
         WorkloadDown "workload-down" Person:
             "a Deployment of `kube-system`, such as CoreDNS, or a system DaemonSet on this machine has had no ready pod for 10 minutes"
             | "only reports it"

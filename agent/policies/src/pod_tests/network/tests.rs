@@ -1,7 +1,8 @@
 use muster_core::decide::Observed;
 
 use super::*;
-use crate::testing::{healer, hears, server, settings};
+use crate::pod_tests::balancers::remark_on_floating_address;
+use crate::testing::{healer, hears, peer, server, settings};
 
 const STEP: Duration = Duration::from_secs(10);
 
@@ -181,4 +182,64 @@ fn only_a_single_machine_with_an_ingress_says_what_it_cannot_check() {
 
     hears(&mut seen, server(2, &born, &ours), &ours);
     assert_eq!(remark_on_visitors(seen.view(), &failing(&[]), &NetworkSeen::default()), None);
+}
+
+fn behind_metallb(error: Option<&str>) -> Round {
+    let address = ([10, 0, 0, 200], 80).into();
+    let connection = ProbeResult { target: Target::Balancer("web/proxy".into()), address, error: None };
+    let arp = ProbeResult {
+        target: Target::Announcement("web/proxy".into()),
+        address,
+        error: error.map(Into::into),
+    };
+    Round { results: vec![connection, arp], ..Round::default() }
+}
+
+#[test]
+fn an_announcement_is_missing_only_if_a_second_machine_misses_it() {
+    let (mut seen, _) = healer(&settings(&[]));
+    let mut test = NetworkTest::default();
+    let silent = behind_metallb(Some("no answer"));
+    let alone = play(&mut test, &mut seen, &silent, 8);
+    assert_eq!((&alone.fault, alone.unannounced.len()), (&None, 1));
+
+    peer(&mut seen, 2).restart.unannounced = alone.unannounced;
+    let together = play(&mut test, &mut seen, &silent, 1);
+    assert!(together.fault.unwrap().claim.failure.starts_with("nobody announces 10.0.0.200"));
+    assert_eq!(together.reach, Reach::Enough);
+
+    let announced = play(&mut test, &mut seen, &behind_metallb(None), 1);
+    assert_eq!((announced.fault, announced.unannounced), (None, Vec::new()));
+}
+
+#[test]
+fn the_address_of_the_ingress_is_named_unless_the_floating_address_leads_there() {
+    let floating = IpAddr::from([10, 0, 0, 100]);
+    let mut round = behind_metallb(None);
+    assert!(remark_on_floating_address(floating, &round).unwrap().next.ends_with("10.0.0.200"));
+
+    round.results.push(ProbeResult {
+        target: Target::FloatingIngress,
+        address: (floating, 80).into(),
+        error: None,
+    });
+    assert_eq!(remark_on_floating_address(floating, &round), None);
+    assert_eq!(remark_on_floating_address(floating, &failing(&[])), None);
+}
+
+#[test]
+fn with_another_plugin_a_failure_is_reported_and_fails_no_pod_test() {
+    let (mut seen, _) = healer(&settings(&[]));
+    let mut test = NetworkTest::default();
+    let mut verdict = NetworkSeen::default();
+    for _ in 0..8 {
+        seen.now += STEP;
+        verdict = test.observe(
+            seen.view(),
+            "none",
+            Some(&Round { began_at: seen.now, ..failing(&[Target::Service]) }),
+        );
+        assert_eq!(verdict.reach, Reach::Enough);
+    }
+    assert!(verdict.fault.unwrap().advice.contains("your CNI plugin"));
 }

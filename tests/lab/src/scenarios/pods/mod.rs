@@ -2,6 +2,7 @@
 
 pub(super) mod emptied_disk;
 mod ingress;
+mod load_balancer;
 mod moved_volume;
 mod other_cni;
 mod pod_network;
@@ -16,6 +17,7 @@ pub(super) const FILES: &[&[Scenario]] = &[
     pod_test::SCENARIOS,
     pod_network::SCENARIOS,
     ingress::SCENARIOS,
+    load_balancer::SCENARIOS,
     other_cni::SCENARIOS,
     spread_add_ons::SCENARIOS,
     volumes::SCENARIOS,
