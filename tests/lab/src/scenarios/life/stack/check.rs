@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use super::Stack;
@@ -24,7 +24,9 @@ const OVERVIEW: &str = "muster health --all; muster why; k='k3s kubectl --reques
 /// Runs `kubectl get` with this input, and returns the objects.
 pub(super) fn get(server: &Host, arguments: &str, input: String) -> Result<Vec<Value>> {
     let kubectl = server.enter()?.args(["k3s", "kubectl", "get", "-o", "json"]).args(arguments.split(' '));
-    let answer: Value = serde_json::from_str(&kubectl.input(input).within(Duration::from_secs(60)).ok()?)?;
+    let done = kubectl.input(input).within(Duration::from_secs(60)).output()?;
+    ensure!(done.success(), "kubectl: {}", last_lines(&done.stderr, 1));
+    let answer: Value = serde_json::from_str(&done.stdout)?;
     Ok(if answer["items"].is_array() { items(&answer).cloned().collect() } else { vec![answer] })
 }
 
@@ -90,7 +92,7 @@ impl Stack {
                         skipped.extend(cannot_run.into_iter().map(describe));
                         missing.extend(late.into_iter().map(describe));
                     }
-                    Err(error) => missing.push(last_lines(&format!("{error:#}"), 1)),
+                    Err(error) => missing.push(format!("{error:#}")),
                 }
             }
             let text = missing.join(", ");

@@ -40,7 +40,7 @@ const GIT_PORT: u16 = 8001;
 /// Debian's names of the values of `host.packages`.
 const PACKAGES: [(&str, &str); 2] = [("iscsi", "open-iscsi"), ("nfs", "nfs-common")];
 /// Cilium sets two switches that all hosts share with this machine, one of them until the next reboot. It gets
-/// files instead. It also needs a place for its BPF file system, which nspawn's `/sys` lacks.
+/// files instead.
 const CILIUM_UNIT: &str = "[Unit]\nDefaultDependencies=no\nBefore=k3s.service k3s-agent.service\n\
     [Service]\nType=oneshot\nRemainAfterExit=yes\n\
     ExecStart=/bin/sh -ec 'for name in unprivileged_bpf_disabled timer_migration; do \
