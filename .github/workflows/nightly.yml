@@ -22,6 +22,18 @@ jobs:
       released: ${{ contains(matrix.stages, 'lab') || matrix.stages == 'deliver' }}
       official-k3s: ${{ matrix.stages == 'life' }}
 
+  stacks:
+    strategy:
+      fail-fast: false
+      matrix:
+        stack: [metallb-longhorn, cilium, kube-vip-postgres]
+    uses: ./.github/workflows/stages.yml
+    with:
+      arguments: --only packages,life
+      nightly: true
+      official-k3s: true
+      stack: ${{ matrix.stack }}
+
   # On a real k3s, scenarios run one at a time. A share has about 25, which leaves ten minutes for each after the builds.
   real:
     strategy:

@@ -20,6 +20,10 @@ on:
         description: Whether the stages `real` and `life` get k3s from its official releases
         type: boolean
         default: false
+      stack:
+        description: The directory of cloud-init/stacks that the stage `life` boots
+        type: string
+        default: ""
 
 permissions:
   contents: read
@@ -52,7 +56,7 @@ jobs:
           persist-credentials: false
       - run: .github/scripts/prepare-container
       - uses: mamba-org/setup-micromamba@v2
-        if: inputs.arguments == '' || contains(inputs.arguments, 'terraform') || contains(inputs.arguments, 'other-stores')
+        if: inputs.arguments == '' || inputs.stack != '' || contains(inputs.arguments, 'terraform') || contains(inputs.arguments, 'other-stores')
         with:
           init-shell: none
       - uses: actions/cache@v5
@@ -74,6 +78,16 @@ jobs:
           mv target/k3s/k3s-airgap-images-* target/k3s/images/
           echo "MUSTER_LAB_K3S=$PWD/target/k3s/k3s" >>"$GITHUB_ENV"
           echo "MUSTER_LAB_IMAGES=$PWD/target/k3s/images" >>"$GITHUB_ENV"
+      - name: Download the official charts and images of the stack
+        if: inputs.stack != ''
+        env:
+          STACK: ${{ inputs.stack }}
+        run: |
+          apt-get -qq -y --no-install-recommends install skopeo yq
+          micromamba create -qy -p "$PWD/target/helm" -c conda-forge kubernetes-helm
+          PATH=$PWD/target/helm/bin:$PATH .github/scripts/download-stack "$STACK" target/stack
+          echo "MUSTER_LAB_STACK=$STACK" >>"$GITHUB_ENV"
+          echo "MUSTER_LAB_STACK_FILES=$PWD/target/stack" >>"$GITHUB_ENV"
       - name: Run the stages
         env:
           ARGUMENTS: ${{ inputs.arguments }}
