@@ -1,4 +1,4 @@
-//! Types the guides on private registries, CIS hardening, OIDC and other CNI plugins, as far as an offline lab can.
+//! Types the guides on private registries, CIS hardening, OIDC and the stacks, as far as an offline lab can.
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -6,12 +6,18 @@ use serde_json::json;
 use super::revisions::{config, wait_for};
 use crate::audit;
 use crate::host::Host;
+use crate::run::Run;
 use crate::scenarios::Scenario;
 use crate::scenarios::context::Context;
+use crate::scenarios::life::stack;
 use crate::scenarios::upgrades::upgrade;
 use crate::setup::binaries::workspace;
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "stacks",
+    "the user-data of each stack has all its manifests, and fits into 16 KB",
+    generate_stacks,
+), Scenario::new(
     "guides",
     "a hardened cluster rejects a privileged pod, takes OIDC flags and a mirror, and keeps its own Gateway API in an upgrade",
     follow_guides,
@@ -19,15 +25,43 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
 .long()
 .real_only("only a real API server enforces Pod Security and RBAC")];
 
+/// The smallest limit of a cloud, which is EC2's.
+const MAX_USER_DATA_BYTES: usize = 16_000;
+
+fn generate_stacks(ctx: &mut Context) -> Result<()> {
+    let room = tempfile::tempdir()?;
+    let key = room.path().join("key.pub");
+    std::fs::write(&key, "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAAWs=\n")?;
+
+    for name in stack::NAMES {
+        let directory = workspace().join("cloud-init/stacks").join(name);
+        let user_data = Run::new(&ctx.binaries.muster.display().to_string())
+            .without_env(&["MUSTER_"])
+            .args(["user-data", "--from", "https://example.com/muster", "--sha256", &"0a".repeat(32)])
+            .arg("--settings")
+            .arg(directory.join("cluster.toml"))
+            .arg("--token-file")
+            .arg(room.path().join("token"))
+            .arg("--ssh-key")
+            .arg(&key)
+            .ok()?;
+        for manifest in std::fs::read_dir(directory.join("manifests"))? {
+            let path = format!("server/manifests/{}", manifest?.file_name().to_string_lossy());
+            ensure!(user_data.contains(&path), "the user-data of {name} lacks {path}");
+        }
+        ensure!(
+            user_data.len() <= MAX_USER_DATA_BYTES,
+            "the user-data of {name} has {} bytes",
+            user_data.len()
+        );
+        ctx.fact(name, user_data.len());
+    }
+    Ok(())
+}
+
 fn follow_guides(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().default_waits().up()?;
     let server = &lab.hosts[0];
-
-    // The guide needs a well-formed public key, with which nobody has to log in.
-    server
-        .shell("mkdir -p ~/.ssh && echo ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAAWs= > ~/.ssh/id_ed25519.pub")?;
-    follow(ctx, server, "docs/cni.md")?;
-    server.shell("grep -q 'manifests/cilium.yaml' /root/docs/cni.md/user-data.yaml")?;
 
     follow(ctx, server, "docs/registries.md")?;
     let hosts = "/var/lib/rancher/k3s/agent/etc/containerd/certs.d/docker.io/hosts.toml";
