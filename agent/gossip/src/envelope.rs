@@ -61,9 +61,10 @@ impl Unsealed<'_> {
     }
 }
 
-/// A datagram's number in its session.
+/// A datagram's number in its session. Releases before 0.8.0 send no hash, so a small counter is the number itself.
+/// They must be heard although they are too old, or a new machine would create a second cluster next to theirs.
 pub(super) fn sequence(counter: u64) -> u64 {
-    counter >> HASH_MASK.count_ones()
+    if counter <= HASH_MASK { counter } else { counter >> HASH_MASK.count_ones() }
 }
 
 pub(super) fn nonce(counter: u64) -> Nonce {

@@ -384,16 +384,18 @@ fn a_restored_snapshot_seals_no_other_text_under_a_used_nonce() {
 }
 
 #[test]
-fn overtaken_datagrams_count_once() {
-    let step = HASH_MASK + 1;
-    let (sender, mut receiver) = (sealer(1, 1), sealer(1, 2));
-    let (id, key) = (sender.ring.sealing().id, sender.own_key.as_ref().unwrap());
-    receiver.admit(NOW, (id, sender.session), address(1), step);
-    let opened = [5, 3, 4, 3, 1].map(|number| {
-        let sealed = seal_under((&id, key), &sender.session, number * step, &mut vec![KIND_WHOLE]).unwrap();
-        receiver.open(NOW, address(1), &sealed, &mut Vec::new()) == Opened::Message(Vec::new())
-    });
-    assert_eq!(opened, [true, true, true, false, false]);
+fn overtaken_datagrams_count_once_also_with_the_plain_counters_of_0_7() {
+    for step in [1, HASH_MASK + 1] {
+        let (sender, mut receiver) = (sealer(1, 1), sealer(1, 2));
+        let (id, key) = (sender.ring.sealing().id, sender.own_key.as_ref().unwrap());
+        receiver.admit(NOW, (id, sender.session), address(1), step);
+        let opened = [5, 3, 4, 3, 1].map(|number| {
+            let sealed =
+                seal_under((&id, key), &sender.session, number * step, &mut vec![KIND_WHOLE]).unwrap();
+            receiver.open(NOW, address(1), &sealed, &mut Vec::new()) == Opened::Message(Vec::new())
+        });
+        assert_eq!(opened, [true, true, true, false, false], "in steps of {step}");
+    }
 }
 
 #[test]
