@@ -67,7 +67,7 @@ impl Run {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Priority {
     Normal,
-    /// It gets only the processor time that the lab leaves.
+    /// It gets only the processor time that others leave.
     Low,
 }
 

@@ -3,11 +3,12 @@
 use std::fs;
 use std::process::Command;
 use std::sync::atomic::Ordering;
+use std::thread;
 use std::time::UNIX_EPOCH;
 
 use anyhow::{Result, ensure};
 
-use crate::job::{Job, UNOPTIMISED};
+use crate::job::{Job, Priority, UNOPTIMISED};
 use crate::machine::{ask, command, is_root};
 use crate::options::variable;
 use crate::results::Outcome;
@@ -21,6 +22,8 @@ const CHECKS: &[&str] = &[
     "tests/scripts/check-release",
     "tests/mutants/run --check",
 ];
+/// A part of the names of the tests that play a machine in virtual time.
+const STORIES: &str = "::stories::";
 
 pub fn format(job: &Job) -> Result<()> {
     job.execute_line("cargo fmt --all --check")
@@ -41,19 +44,49 @@ pub fn build(job: &Job) -> Result<()> {
 pub fn test(job: &Job) -> Result<()> {
     // Warnings are for the stage `clippy` to report, and an error comes again below.
     let _ = clippy(job);
-    let tests = format!("test {UNOPTIMISED} --tests --no-fail-fast");
 
-    let mut plain = job.cargo(&tests);
-    if is_root() && can_anybody_run_tests(job) {
-        let runner = job.run.tree.join("tests/scripts/as-anybody");
-        plain.arg("--config").arg(format!("target.'cfg(unix)'.runner = ['{}']", runner.display()));
-    } else if is_root() {
+    let user = if is_root() && can_anybody_run_tests(job) { User::Nobody } else { User::Own };
+    if is_root() && user == User::Own {
         println!("The unit tests run as root, because other users cannot read this clone.");
     }
-    let plain = job.execute(&mut plain);
 
+    // Cargo runs one test program at a time, which leaves a core idle while a test waits or is the last one.
+    // The stories only compute, in virtual time, so they fill these gaps.
+    let stories = Job::new(job.run, "test-stories", Priority::Low)?;
+    let (told, others) = thread::scope(|scope| {
+        let told = scope.spawn(|| run_chosen_tests(&stories, unit_tests(job, user).arg(STORIES)));
+        let others = test_others(job, user);
+        (told.join().expect("a command does not panic"), others)
+    });
+
+    let log = stories.read_log()?;
+    job.log(&log)?;
+    ensure!(!log.lines().any(|line| parse_ignored(line).is_some()), "a story must not be ignored");
+    others.and(told)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum User {
+    /// Without root, and without a network.
+    Nobody,
+    Own,
+}
+
+/// Further arguments go to the test programs.
+fn unit_tests(job: &Job, user: User) -> Command {
+    let mut tests = job.cargo(&format!("test {UNOPTIMISED} --tests --no-fail-fast"));
+    if user == User::Nobody {
+        let runner = job.run.tree.join("tests/scripts/as-anybody");
+        tests.arg("--config").arg(format!("target.'cfg(unix)'.runner = ['{}']", runner.display()));
+    }
+    tests.arg("--");
+    tests
+}
+
+fn test_others(job: &Job, user: User) -> Result<()> {
+    let plain = job.execute(unit_tests(job, user).args(["--skip", STORIES]));
     let ignored = choose_ignored(job)
-        .and_then(|names| job.execute(job.cargo(&tests).args(["--", "--ignored", "--exact"]).args(names)));
+        .and_then(|names| job.execute(unit_tests(job, User::Own).args(["--ignored", "--exact"]).args(names)));
     plain.and(ignored)
 }
 
