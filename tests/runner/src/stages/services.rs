@@ -67,8 +67,7 @@ pub fn other_stores(job: &Job) -> Result<()> {
     lab.env("MUSTER_LAB_SEAWEEDFS", tools.join("bin/weed"));
     lab.env("MUSTER_LAB_AZURITE", azurite);
     lab.env("MUSTER_LAB_CEPH", CEPH_GATEWAY);
-    // The program of the tests is not optimised, and would take long over the gigabyte of store-memory.
-    lab::play(job, "store-seaweedfs,store-azurite,store-ceph,store-fake-gcs", &mut lab)
+    lab::play(job, "store-seaweedfs,store-memory,store-azurite,store-ceph,store-fake-gcs", &mut lab)
 }
 
 pub fn modules(job: &Job) -> Result<()> {
