@@ -344,7 +344,7 @@ fn sqlite(ctx: &mut Context) -> Result<()> {
     // k3s cannot rename its sqlite file, and ends with an etcd that it would use from then on.
     let obstacle = "/var/lib/rancher/k3s/server/db/state.db.migrated";
     let said =
-        run(host, &format!("mkdir -p {obstacle}/x; muster adopt --yes --accept-outage 2>&1; test $? = 1"))?;
+        run(host, &format!("mkdir -p {obstacle}/x; muster adopt --yes --accept-outage 2>&1; test $? = 4"))?;
     ctx.fact("broken_off", said);
     ctx.says(host, "adoption-failed", 30)?;
     host.shell(&format!("rm -r {obstacle} && test ! -e /var/lib/rancher/k3s/server/db/etcd/member"))?;
