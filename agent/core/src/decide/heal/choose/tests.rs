@@ -19,6 +19,7 @@ struct World {
     mode: HealingMode,
     with_local_volumes: Vec<u8>,
     are_orders_ignored: bool,
+    is_paused: bool,
     outside_restarts: OutsideRestarts,
 }
 
@@ -80,6 +81,7 @@ fn world(servers: u8, agents: u8) -> World {
         mode: HealingMode::Auto,
         with_local_volumes: Vec::new(),
         are_orders_ignored: false,
+        is_paused: false,
         outside_restarts: OutsideRestarts::default(),
     };
     for n in 2..=servers {
@@ -136,6 +138,7 @@ impl World {
         let mut seen = alone(&settings);
         (seen.now, seen.k3s.voter) = (Instant::from_secs(seconds), Known::Yes(true));
         seen.heal = self.seen.clone().into();
+        seen.pause = pause().filter(|_| self.is_paused);
         let claims = self.with_local_volumes.iter().map(|n| (name(*n), vec!["default/db".to_owned()]));
         seen.condition.local_pvcs = Some(claims.collect());
         seen.condition.are_orders_ignored = self.are_orders_ignored;
@@ -196,7 +199,7 @@ fn a_pause_holds_every_change_of_the_servers_and_frees_a_drained_machine() {
     {
         world.seen.since.wrong_server_count = Some(Instant::ZERO);
         assert!(world.at(300).remedy.is_some());
-        world.seen.pause = pause();
+        world.is_paused = true;
         assert_eq!(world.advice_after(300), waits(rule));
     }
     assert!(dead.at(10).why[0].next.contains("muster resume"));
