@@ -8,6 +8,7 @@ use muster_sys::edge::fs;
 use proptest::prelude::*;
 
 use super::*;
+use crate::ShownSetting;
 use crate::{NoK3sFiles, table};
 
 const TOKEN: &str = "canary-0123456789abcdef";
