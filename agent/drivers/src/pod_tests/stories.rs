@@ -68,10 +68,10 @@ impl Story for World {
             self.pods_created += 1;
         }
         if path.ends_with("/kube-system/events") && self.is_pod_stuck() {
-            return Some(reply(
-                200,
-                json!({ "items": [{ "reason": "FailedCreatePodSandBox" }] }).to_string(),
-            ));
+            let metadata =
+                json!({ "name": "a", "namespace": "kube-system", "uid": "a", "resourceVersion": "1" });
+            let event = json!({ "metadata": metadata, "reason": "FailedCreatePodSandBox" });
+            return Some(reply(200, json!({ "items": [event] })));
         }
         path.ends_with("/proxy/healthz").then(|| reply(200, "ok"))
     }
