@@ -56,6 +56,6 @@ described! {
         Busy "another planned operation holds the lock",
         Unhealthy "another server or agent restarts or is unhealthy, or a new Muster is on trial",
         Budget "a disruption budget holds a pod of this machine. If the machine is being terminated, so do grace periods and local volumes",
-        Unmet "`healing.wait-for` is not met, and this machine is healthy, has time to wait, and is not drained yet",
+        Unmet "`healing.wait-for` is not met",
     }
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use muster_core::feature::{Feature, NoStep, View, Work};
-use muster_core::gossip::{Role, WaitForClaim};
+use muster_core::gossip::{Claim, Role, WaitForClaim};
 use muster_core::types::{Hazard, Instant, Known, Rule, Why, brief, format_duration};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -73,23 +73,32 @@ impl Feature for WaitFor {
         if hazard != Hazard::Unmet {
             return Known::Absent;
         }
-        let cause =
-            if seen.record.is_member_server() { seen.own.explain_own_verdict() } else { ask_servers(seen) };
-        cause.map_or(Known::Absent, |cause| {
+        find_cause(seen).map_or(Known::Absent, |cause| {
             let next = format!("waits for healing.wait-for: {cause}");
             Known::Yes(Why::new(Rule::MachineUnwell, "healing.wait-for is not met", next))
         })
     }
 }
 
-/// Why an agent waits. A server whose API is down has nothing to say, and must not stop the agents for ever.
-fn ask_servers(seen: View<'_, WaitFor>) -> Option<String> {
-    let serving = seen.other_servers().filter(|claim| claim.serves());
-    let verdicts = Vec::from_iter(serving.filter_map(|claim| claim.restart.wait_for.as_deref()));
-    if verdicts.is_empty() {
-        return seen.own.limit.map(|_| "no server checks it".to_owned());
+/// Why this machine waits. A server whose API is down has nothing to say, and must not stop the others for ever.
+fn find_cause(seen: View<'_, WaitFor>) -> Option<String> {
+    let serving = || seen.other_servers().filter(|claim| claim.serves());
+    let reported = serving().find_map(|claim| claim.restart.wait_for.as_ref()?.unmet.as_deref()).map(brief);
+
+    // A machine that is being removed gets no new settings, so it would not learn that an entry was corrected.
+    let own_stamp = seen.condition.revision.claim.as_ref().and_then(|revision| revision.stamp.as_ref());
+    let is_ahead = |claim: &Claim| {
+        claim.restart.revision.as_ref().and_then(|revision| revision.stamp.as_ref()) > own_stamp
+    };
+    if seen.requests.leave.is_some() && serving().any(is_ahead) {
+        return reported;
     }
-    verdicts.iter().find_map(|verdict| verdict.unmet.as_deref()).map(brief)
+
+    if seen.record.is_member_server() {
+        return seen.own.explain_own_verdict();
+    }
+    let is_unchecked = seen.own.limit.is_some() && serving().all(|claim| claim.restart.wait_for.is_none());
+    if is_unchecked { Some("no server checks it".to_owned()) } else { reported }
 }
 
 #[cfg(test)]

@@ -1,3 +1,4 @@
+use muster_core::config::revisions::{RevisionClaim, Stage, Stamp};
 use muster_core::decide::Observed;
 use muster_core::decide::admission::{Operation, admit_now};
 use muster_core::decide::heal::{LeaveRequest, Order};
@@ -84,4 +85,18 @@ fn an_agent_needs_the_word_of_a_server_that_serves() {
     assert!(waits(&seen));
     peer(&mut seen, 3).api = Some(false);
     assert!(!waits(&seen));
+}
+
+#[test]
+fn a_machine_that_leaves_follows_the_servers_with_newer_settings() {
+    let mut seen = degraded();
+    let stamp = Some(Stamp { number: 2, stage: Stage::Done, attempt: 0, by: "node2".into() });
+    peer(&mut seen, 2).restart.revision = Some(RevisionClaim { stamp, ..RevisionClaim::default() }.into());
+    let waits = |seen: &Observed| !WaitFor::find_hazard(view_of(seen), Hazard::Unmet).is_absent();
+    assert!(waits(&seen));
+
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest::new("workshop"));
+    assert!(!waits(&seen));
+    peer(&mut seen, 2).restart.wait_for = Some(WaitForClaim { unmet: Some("degraded".into()) }.into());
+    assert!(waits(&seen));
 }
