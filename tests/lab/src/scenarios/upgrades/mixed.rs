@@ -38,7 +38,6 @@ pub(crate) const PREVIOUS: &str = "ef61e90";
 /// 0.7.0.
 const TOO_OLD: &str = "4b81c0c";
 const PREVIOUS_UNIT: &str = include_str!("../../../../../agent/testdata/released/ef61e90/muster.service");
-/// An upgrade by command has never replaced it.
 const FIRST_UNIT: &str = include_str!("../../../../../agent/testdata/released/cc5b38d/muster.service");
 const UNIT_FILE: &str = "/etc/systemd/system/muster.service";
 const PROGRAM: &str = "/usr/local/bin/muster";
@@ -305,8 +304,13 @@ fn round_trip(ctx: &mut Context) -> Result<()> {
 /// The new program dies during its trial, after it has served with the released one's state.
 fn roll_back(ctx: &mut Context) -> Result<()> {
     let [old, new] = versions(ctx, PREVIOUS)?;
-    let old = Version { unit: FIRST_UNIT.into(), ..old };
     let lab = formed(ctx, 3, &old, |_| true)?;
+    // The released program renews an old unit at each of its starts, so the unit is put there while it runs.
+    let put_first_unit = |host: &Host| {
+        host.write(UNIT_FILE, FIRST_UNIT)?;
+        host.shell("systemctl daemon-reload").map(drop)
+    };
+    lab.hosts.iter().try_for_each(put_first_unit)?;
     let server = &lab.hosts[0];
     let list_k3s = || lab.hosts.iter().map(|host| pid(host, "k3s.service")).collect::<Result<Vec<_>>>();
     let k3s_before = list_k3s()?;
@@ -318,6 +322,7 @@ fn roll_back(ctx: &mut Context) -> Result<()> {
         status["version"] == env!("CARGO_PKG_VERSION") && status["phase"] == "serving"
     };
     let trying = ctx.until("a server tries it", 180, || Ok(lab.hosts.iter().find(serves_on_trial)))?;
+    ensure!(trying.read(UNIT_FILE) == Some(FIRST_UNIT.into()), "the trial changed the unit");
     let parent = pid(trying, "muster.service")?;
     trying.shell(&format!("kill -KILL $(cat /proc/{parent}/task/*/children)"))?;
 
@@ -325,11 +330,7 @@ fn roll_back(ctx: &mut Context) -> Result<()> {
     ctx.formed(&lab, &lab.hosts, 3, 90)?;
     for host in &lab.hosts {
         ensure!(old.runs_on(host)?, "{} has not rolled back", host.name);
-        ensure!(
-            host.read(UNIT_FILE).as_ref() == Some(&old.unit),
-            "the trial changed the unit of {}",
-            host.name
-        );
+        put_first_unit(host)?;
     }
 
     run_to_end(ctx, server, "muster upgrade muster /root/new --wait")?;
