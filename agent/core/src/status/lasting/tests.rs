@@ -72,8 +72,8 @@ fn every_obstacle_of_a_serving_machine_ends_in_a_finding_unless_it_is_declared_h
     let mut hidden = Vec::from_iter(rules.filter(stays_hidden).map(|rule| rule.name()));
     hidden.sort_unstable();
 
-    let harmless = "adoption-watching cluster-kept k3s-config-ignored k3s-images-old k3s-variable-ignored \
-                    muster-upgrade-skipped no-spare servers-missing taint-weakened";
+    let harmless = "adoption-watching cluster-kept ingress-elsewhere k3s-config-ignored k3s-images-old \
+                    k3s-variable-ignored muster-upgrade-skipped no-spare servers-missing taint-weakened";
     assert_eq!(hidden.join(" "), harmless);
 }
 
