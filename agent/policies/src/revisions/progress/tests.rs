@@ -415,7 +415,7 @@ fn a_rollout_calls_for_a_person_only_when_it_stalls() {
         seen.now += Duration::from_secs(seconds);
         keeper.advance(seen.view(), &mut disk).unwrap();
 
-        let mut status = muster_core::status::parked_status("lab", "node1", Vec::new(), 0);
+        let mut status = muster_core::status::testing::cluster();
         status.notes.extend(keeper.find_warning(seen.view()));
         findings(&status, &Default::default())[0].fixed_by
     });
