@@ -645,13 +645,12 @@ mod tests {
 
     #[test]
     fn a_command_that_acts_on_this_machine_refuses_a_kubeconfig() {
+        use muster_client::cli::remote::{Target, read_flags};
         let parse = |name| crate::command().try_get_matches_from(["muster", name, "--kubeconfig", "a"]);
 
         assert_eq!(
-            muster_client::cli::remote::read_flags(&parse("status").unwrap(), &Default::default())
-                .unwrap()
-                .file,
-            PathBuf::from("a")
+            read_flags(&parse("status").unwrap(), &Default::default()),
+            Some(Target::of_file(PathBuf::from("a")))
         );
         assert!(parse("leave").is_err() && parse("uninstall").is_err() && parse("health").is_err());
     }

@@ -29,7 +29,7 @@ const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 const MIN_CLOCK_OFFSET: i64 = 5;
 
 /// The values of `--kubeconfig` and `--context`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Target {
     /// Only `KUBECONFIG` can name several.
     files: Vec<PathBuf>,
