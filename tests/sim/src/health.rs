@@ -87,7 +87,7 @@ impl World {
 
     /// A fault of the cluster that this machine has had the time to notice.
     fn find_known_fault(&mut self, number: u8, seen: &Observed) -> Option<String> {
-        let (cluster, patience) = match self.machine(number).disk.data {
+        let (cluster, patience) = match self.machines[usize::from(number) - 1].disk.data {
             Data::Server { .. } => (self.api(number)?, PATIENCE),
             Data::Agent { cluster } if self.has_workers && self.could_have_been_told(number) => {
                 (cluster, PATIENCE + WORKER_DELAY)
