@@ -19,6 +19,8 @@
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), forbid(clippy::disallowed_methods, clippy::disallowed_types))]
+// tests/run lints this crate only when it compiles the tests.
+#![cfg_attr(test, deny(clippy::disallowed_types))]
 
 pub mod backup;
 pub mod config;
