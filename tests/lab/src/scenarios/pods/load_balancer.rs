@@ -35,13 +35,13 @@ fn publish_ingress(server: &Host) -> Result<()> {
 }
 
 /// As with kube-proxy, the node's own connections to the address work whether or not anybody announces it. Muster
-/// probes only where k3s has configured containerd.
+/// probes only where k3s has configured containerd, and runs no test pod with such an image.
 fn play_node(host: &Host) -> Result<()> {
     let script = format!(
         "set -e; systemd-run busybox httpd -f -p 8080
          nft 'add table ip proxy; add chain ip proxy out {{ type nat hook output priority -100; }}'
          nft add rule ip proxy out ip daddr {INGRESS} tcp dport 80 redirect to 8080
-         mkdir -p {CONTAINERD}; echo \"sandbox = 'pause'\" >{CONTAINERD}/config.toml"
+         mkdir -p {CONTAINERD}; echo \"sandbox = 'none'\" >{CONTAINERD}/config.toml"
     );
     host.shell(&script).map(drop)
 }
