@@ -82,6 +82,7 @@ impl World {
         let slowest = if is_idle { IDLE_INTERVAL } else { BUSY_INTERVAL };
         let deadline = now + (slowest * servers.len() as u32 * 3 / 2).max(SHORTEST_ANNOUNCED) + GRACE;
         let before = self.machine(worker).ears.view.peers.clone();
+        let was_retired = self.machine(worker).ears.view.is_token_retired;
         let mut is_answered = false;
         for server in servers {
             is_answered |= self.exchange(worker, server, &claim, deadline);
@@ -105,7 +106,9 @@ impl World {
         polls.interval =
             if has_news { BUSY_INTERVAL } else { (polls.interval * 2).clamp(BUSY_INTERVAL, slowest) };
         polls.next = now + polls.interval;
-        machine.next = machine.next.min(now);
+        if has_news || machine.ears.view.is_token_retired != was_retired {
+            machine.next = machine.next.min(now);
+        }
     }
 
     /// Whether a server has news for agents, and knows this worker, so that it asks it to poll at once.

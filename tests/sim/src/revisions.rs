@@ -22,6 +22,8 @@ use crate::world::World;
 /// How long a receipt may stay the same without naming a blocker. A trial of k3s takes up to five minutes.
 const STEP_LIMIT: Duration = Duration::from_secs(420);
 
+const READ_INTERVAL: Duration = Duration::from_secs(1);
+
 #[derive(Default)]
 struct Disk {
     stored: Option<Revisions>,
@@ -83,6 +85,7 @@ struct Command {
     submitted: Revisions,
     receipt: Option<Receipt>,
     changed_at: Instant,
+    next_read: Instant,
 }
 
 impl std::fmt::Debug for Files {
@@ -194,7 +197,8 @@ impl World {
     }
 
     fn submit_revision(&mut self, server: u8, copy: Revisions) {
-        let command = Command { submitted: copy.clone(), receipt: None, changed_at: self.now };
+        let command =
+            Command { submitted: copy.clone(), receipt: None, changed_at: self.now, next_read: self.now };
         self.revisions(server).command = Some(command);
         self.revisions(server).request = Some(copy);
     }
@@ -206,15 +210,16 @@ impl World {
 
     /// Reads the receipt as the command on this machine would.
     pub fn follow_revision(&mut self, number: u8, seen: &Observed, report: &Report) {
-        let has_command =
-            self.machine(number).maintenance.revisions.as_ref().is_some_and(|own| own.command.is_some());
-        if !has_command || self.find_final_state(number).is_some() {
+        let now = self.now;
+        let command =
+            self.machine(number).maintenance.revisions.as_ref().and_then(|own| own.command.as_ref());
+        if command.is_none_or(|command| now < command.next_read) || self.find_final_state(number).is_some() {
             return;
         }
 
-        let now = self.now;
         let status = &self.build_status(number, seen, report);
         let Files { disk, keeper, command: Some(command), .. } = self.revisions(number) else { return };
+        command.next_read = now + READ_INTERVAL;
         let overview = build_overview(seen, keeper);
         let snapshot =
             Snapshot { submitted: &command.submitted, saved: disk.stored.clone(), overview, status };

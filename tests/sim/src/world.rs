@@ -99,6 +99,8 @@ pub struct World {
     pub prompt: Option<Duration>,
     /// How late an agent may look again while its plan stays the same, as on a busy machine. News wake it at once.
     pub longest_doze: Duration,
+    /// How often etcd, the kubelets and the controllers take a step.
+    pub controller_interval: Duration,
     next_etcd: Instant,
 }
 
@@ -144,6 +146,7 @@ impl World {
             liar: None,
             prompt: prompt(seed).filter(|_| control == Control::None),
             longest_doze: Duration::ZERO,
+            controller_interval: Duration::from_millis(300),
             next_etcd: Instant::ZERO,
         };
         for settings in settings {
@@ -302,7 +305,7 @@ impl World {
                 self.follow_clusters();
                 self.follow_releases();
             }
-            self.next_etcd = now + Duration::from_millis(300);
+            self.next_etcd = now + self.controller_interval;
         }
         let due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
         for number in 1..=u8::try_from(self.machines.len()).unwrap_or(u8::MAX) {

@@ -102,6 +102,11 @@ impl Group {
         world.hand_out_keys();
         (world.heals, world.releases) = (Some(Heals::default()), Some(Releases::without_flaw()));
         (world.has_workers, world.is_undisturbed, world.prompt) = (true, true, None);
+        // These histories mostly wait, so in seven of eight the agents and controllers look less often.
+        if !dice.chance(125) {
+            (world.longest_doze, world.controller_interval) =
+                (Duration::from_secs(12), Duration::from_secs(1));
+        }
         for server in SERVERS {
             world.machine(server).maintenance.revisions = Some(Files::default());
         }
