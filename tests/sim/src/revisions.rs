@@ -108,8 +108,7 @@ impl Maintenance {
 
 impl One<'_> {
     pub fn keep_revisions(&mut self, seen: &Observed) {
-        let broken = (self.world.control == Control::SilenceUndoes).then(|| take_all_for_voters(seen));
-        let seen = broken.as_ref().unwrap_or(seen);
+        let broken = (self.world.control == Control::SilenceUndoes).then(|| take_silent_for_voters(seen));
         let Some(own) = &self.world.machines[usize::from(self.number) - 1].maintenance.revisions else {
             return;
         };
@@ -125,7 +124,7 @@ impl One<'_> {
                 *request = None;
             }
             fetched.map_or(Ok(()), |copy| keeper.save_if_newer(seen.view(), disk, copy))?;
-            keeper.advance(seen.view(), disk)
+            keeper.advance(broken.as_ref().unwrap_or(seen).view(), disk)
         });
         if let Some(crash) = stepped.err().or(keeper.must_reload(seen.now).then_some(Crash::Agent)) {
             self.world.stop(self.number, crash);
@@ -135,9 +134,9 @@ impl One<'_> {
 }
 
 /// A deliberate defect: the silence of any machine fails a change, as that of a server does.
-fn take_all_for_voters(seen: &Observed) -> Observed {
+fn take_silent_for_voters(seen: &Observed) -> Observed {
     let mut seen = seen.clone();
-    let claims = seen.peers.peers.values().map(|peer| &peer.claim);
+    let claims = seen.peers.peers.values().filter(|peer| !peer.live).map(|peer| &peer.claim);
     Arc::make_mut(&mut seen.record).voters.extend(claims.map(|claim| (claim.name.clone(), claim.address)));
     seen
 }

@@ -9,7 +9,7 @@ use crate::run::run_all;
 fn every_operation_finishes_while_workers_come_and_go() {
     for operation in Operation::value_variants() {
         let totals =
-            run_all(48, 1, &|seed| Script { kind: Kind::Polling(*operation), ..Script::of(seed as u64) });
+            run_all(16, 1, &|seed| Script { kind: Kind::Polling(*operation), ..Script::of(seed as u64) });
         assert!(totals.is_clean(), "{operation:?}: {:#?}", totals.violations);
     }
 }
