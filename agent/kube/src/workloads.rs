@@ -19,7 +19,7 @@ use crate::prelude::*;
 /// A list of Secrets with this label tests whether the server can decrypt every Secret: without a resource version, it
 /// must read them all from the datastore. No Secret has the label, so none reaches Muster. Muster writes no test
 /// Secret, because one that is encrypted with a wrong key would break the other servers.
-const UNUSED_LABEL: &str = "muster.internal/none";
+const UNUSED_LABEL: &str = "muster.invalid/none";
 
 pub struct Workloads {
     /// Whether each workload runs: this machine's pods of the system's DaemonSets, and on a server the
