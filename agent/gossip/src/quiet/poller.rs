@@ -202,7 +202,9 @@ impl MemberPoller {
         }
         self.remember(address);
         // Poll a known address again, because its machine may have booted since.
-        if self.shared.knowledge().members().is_empty() {
+        let knows_no_member = self.shared.knowledge().members().is_empty();
+        // Machines with a retired token may know each other. The cluster must keep hearing of them all the same.
+        if knows_no_member || self.shared.transport.list_refusers().contains(&address.ip()) {
             self.send_poll(address, OwnClaim::Whole).await;
         }
     }

@@ -30,8 +30,8 @@ fn forgotten_and_refused(ctx: &mut Context) -> Result<()> {
     let late_worker = add_worker(ctx, &mut lab, 4, &old_worker_token)?;
     let late_spare = ctx.add_host(&mut lab, 5, "node5")?;
     late_spare.write_mode(conf::TOKEN_FILE, old_token, 0o600)?;
-    // The lab's settings let a single machine create a cluster at once, before its scan has found this one.
-    late_spare.write(conf::DROP_IN, "founding = \"never\"\n")?;
+    // Its scan might end at the other late machine, and the lab's settings would let it create a cluster alone.
+    late_spare.write(conf::DROP_IN, format!("founding = \"never\"\nseeds = [\"{}\"]\n", server.address()))?;
     late_spare.start()?;
 
     told(ctx, &server, "node-not-ready", &format!("--destroyed {}", dead.name), 240)?;
