@@ -4,16 +4,9 @@
 //! operations, backups, manifests, volumes, disks, and machines that are refused. An outcome that is bad or unknown
 //! becomes a finding once it has lasted for [`PATIENCE`], whether or not a rule knows its cause.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
-
 use super::Status;
+pub use super::checks::{Checks, PATIENCE, SHARING_DELAY, Subject};
 use super::findings::{Finding, FindingContext, FixedBy, findings};
-
-/// How long an outcome may be bad or unknown without a finding. A restart of k3s takes less time.
-pub const PATIENCE: Duration = Duration::from_secs(120);
-/// How long a finding must last before a machine tells the others.
-pub const SHARING_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Health {
@@ -45,15 +38,3 @@ impl Status {
         Health::of(&self.findings())
     }
 }
-
-/// An outcome that a machine must check before it may call the cluster healthy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Subject {
-    Nodes,
-    Manifests,
-    Volumes,
-    Disk,
-}
-
-/// Whether the latest check of each subject has worked, or why not. A missing entry counts as a failure.
-pub type Checks = BTreeMap<Subject, Result<(), String>>;

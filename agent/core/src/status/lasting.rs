@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::Status;
+use super::checks::{PATIENCE, SHARING_DELAY, Subject};
 use super::findings::{FixedBy, list_findings_to_share};
-use super::health::{PATIENCE, SHARING_DELAY, Subject};
 use crate::gossip::{Role, SharedFinding};
 use crate::types::{Instant, Phase, QueueEntry, ResolvedBy, Rule, Why, brief, listed};
 

@@ -4,6 +4,7 @@
 //! During an upgrade, the command and the service may have different versions. So new fields have a default, and
 //! an invalid value in a display-only field falls back to the default instead of failing the whole status.
 
+mod checks;
 pub mod console;
 pub mod findings;
 pub mod headline;
@@ -34,7 +35,7 @@ pub use vitals::{
     UpgradePlans,
 };
 
-use self::health::Checks;
+use self::checks::Checks;
 use self::pause::StatusPause;
 use crate::config::revisions::Change;
 use crate::decide::SourceSeen;

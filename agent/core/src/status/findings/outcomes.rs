@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Finding, FixedBy, advise_if_destroyed, finding, is_rolling_out};
 use crate::gossip::Role;
-use crate::status::health::PATIENCE;
+use crate::status::checks::PATIENCE;
 use crate::status::{Status, StatusPeer};
 use crate::types::{Phase, PlannedOperation, Rule, Why, listed};
 
