@@ -99,7 +99,7 @@ impl RevisionTrial {
             let may_crash_late = self.may_crash_late || (must_restart && !only_names_change);
             *self = Self { may_crash_late, ..Self::default() };
             let waits = must_restart || seen.k3s.stopped_by_hand;
-            return (if waits { Progress::Waiting } else { Progress::Trying }, String::new());
+            return (if waits { Progress::Waiting } else { self.unfinished(seen, role) }, String::new());
         }
 
         let trial_age = seen.age(*self.began_at.get_or_insert(seen.now));
@@ -109,7 +109,7 @@ impl RevisionTrial {
             return if trial_age >= limit {
                 (Progress::Failed, cause)
             } else {
-                (Progress::Trying, String::new())
+                (self.unfinished(seen, role), String::new())
             };
         }
 
@@ -121,7 +121,15 @@ impl RevisionTrial {
         };
         // A restart of k3s with new settings has a trial of its own, which must have ended, too.
         let is_over = is_proven && restart.settings.trial_started_at.is_none();
-        (if is_over { Progress::Applied } else { Progress::Trying }, String::new())
+        (if is_over { Progress::Applied } else { self.unfinished(seen, role) }, String::new())
+    }
+
+    /// The progress of a trial without a verdict. The servers blame the change if an agent falls silent while it is
+    /// `Trying`, so an agent claims that only once it knows that its k3s does not still wait for a restart.
+    fn unfinished(&self, seen: View<'_>, role: Role) -> Progress {
+        let is_early = self.began_at.is_none_or(|at| seen.age(at) < SHORTEST_TRIAL);
+        let may_still_restart = is_early && !self.may_crash_late;
+        if role == Role::Agent && may_still_restart { Progress::Receiving } else { Progress::Trying }
     }
 }
 

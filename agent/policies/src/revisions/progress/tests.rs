@@ -211,6 +211,22 @@ fn a_machine_fails_only_if_it_worked_before_and_runs_the_new_settings() {
 }
 
 #[test]
+fn an_agent_does_not_claim_to_try_a_change_before_its_k3s_has_restarted() {
+    let (mut seen, mut trial) = (member(Default::default()), RevisionTrial::default());
+    let Data::Member { role, .. } = &mut seen.record.data else { panic!("no member") };
+    *role = Role::Agent;
+
+    // Its first look comes before it has written k3s's files.
+    let looks: [&[&str]; 3] = [&[], &["kubelet-arg"], &[]];
+    let progress = looks.map(|changed| {
+        seen.restart.changed_settings = changed.iter().map(ToString::to_string).collect();
+        seen.now += Duration::from_secs(1);
+        trial.observe(seen.view(), true).0
+    });
+    assert_eq!(progress, [Progress::Receiving, Progress::Waiting, Progress::Trying]);
+}
+
+#[test]
 fn a_k3s_whose_settings_are_unknown_has_not_applied_a_change() {
     let after_a_minute = |unrecorded| {
         let (mut seen, mut trial) = (member(Default::default()), RevisionTrial::default());
