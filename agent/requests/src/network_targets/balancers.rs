@@ -18,8 +18,7 @@ pub async fn find_balancers(
     controller: &KubeReader<'_>,
     on_service_lb: &BTreeSet<(String, String)>,
 ) -> Result<Vec<(Target, SocketAddr)>, KubeError> {
-    let params = ListParams::default().fields("spec.type=LoadBalancer").at(ANY_VERSION);
-    let mut services = api.list(&Collection::<Service>::all(), &params).await?;
+    let mut services = list_balanced_services(api).await?;
     services.retain(|service| {
         let key = (service.metadata.namespace().to_owned(), service.metadata.name().to_owned());
         find_web_port(service).is_some() && !on_service_lb.contains(&key)
@@ -44,6 +43,23 @@ pub async fn find_balancers(
         targets.extend(found);
     }
     Ok(targets)
+}
+
+async fn list_balanced_services(api: &KubeReader<'_>) -> Result<Vec<Service>, KubeError> {
+    let services = Collection::<Service>::all();
+    let by_type = ListParams::default().fields("spec.type=LoadBalancer").at(ANY_VERSION);
+    match api.list(&services, &by_type).await {
+        // Kubernetes has this selector only since 1.31.
+        Err(KubeError::Status { status: 400, .. }) => {
+            api.list_reduced(&services, &ListParams::default(), keep_if_balanced).await
+        }
+        listed => listed,
+    }
+}
+
+fn keep_if_balanced(service: Service) -> Option<Service> {
+    let is_balanced = service.spec.as_ref()?.type_.as_deref() == Some("LoadBalancer");
+    is_balanced.then_some(service)
 }
 
 fn find_web_port(service: &Service) -> Option<u16> {
@@ -84,6 +100,12 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn only_a_service_of_the_type_load_balancer_is_kept() {
+        let is_kept = |kind: &str| keep_if_balanced(stored(json!({ "spec": { "type": kind } }))).is_some();
+        assert_eq!(["LoadBalancer", "NodePort", "ClusterIP"].map(is_kept), [true, false, false]);
+    }
 
     #[test]
     fn the_probes_follow_what_the_load_balancer_has_published() {
