@@ -25,16 +25,15 @@ pub async fn list_outside_restarts(
         named.extend(read_kured_lock(&daemon_set.metadata, now_unix));
     }
     named.extend(plans.iter().flat_map(read_plan));
-
-    // A lock outlives its Node, and operators stop kured with a lock for the node `manual`.
-    let nodes = Collection::<Node>::all().read_as::<PartialObjectMeta>();
-    let mut restarts = Vec::new();
-    for restart in named {
-        if api.get_opt(&nodes, &restart.node).await?.is_some() {
-            restarts.push(restart);
-        }
+    if named.is_empty() {
+        return Ok(named);
     }
-    Ok(restarts)
+
+    // A lock outlives its Node, and operators stop kured with a lock for the node `manual`. The names are anybody's
+    // text, so they must not become part of a request.
+    let nodes = api.list(&Collection::<Node>::all().read_as::<PartialObjectMeta>(), &all).await?;
+    named.retain(|restart| nodes.iter().any(|node| node.metadata.name() == restart.node));
+    Ok(named)
 }
 
 /// The annotation is one lock, or a list of them if kured may reboot several nodes at once.

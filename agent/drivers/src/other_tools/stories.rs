@@ -94,6 +94,17 @@ fn an_expired_lock_a_manual_one_and_an_idle_plan_hold_nothing_back() {
 }
 
 #[test]
+fn the_name_in_a_lock_is_in_no_request() {
+    let mut machine = Machine::new(World { is_idle: true, ..kured(lock("node3/proxy/forged", 0)) });
+    machine.run_until("the lock has been read", |machine| {
+        machine.with_story(|world, outside| {
+            outside.requests.iter().any(|call| World::is_effect(call)) && world.seen.explain_wait().is_none()
+        })
+    });
+    assert!(!machine.with_story(|_, outside| outside.requests.iter().any(|call| call.contains("forged"))));
+}
+
+#[test]
 fn a_lock_that_stays_is_an_alarm_with_the_command_that_releases_it() {
     let mut machine = Machine::new(kured(lock("node3", 0)));
     let mut seconds = 0;
