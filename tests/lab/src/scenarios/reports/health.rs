@@ -61,7 +61,9 @@ pub(super) fn cluster(ctx: &mut Context) -> Result<()> {
     says(ctx, one, 4, &["server-silent", "agent-silent"], 60)?;
     agent.start()?;
     ctx.until("the agent takes the server's place", NOTICED + FILLED, || {
-        Ok((role(agent) == "server" && asked(one)?.0 == 0).then_some(()))
+        // The replaced server keeps its Node, which becomes a finding after two minutes.
+        let is_healed = role(agent) == "server" && asked(one)?.1.iter().all(|rule| rule == "node-not-ready");
+        Ok(is_healed.then_some(()))
     })?;
     // The API is down, and the command still answers.
     servers[1].power_cut()?;
