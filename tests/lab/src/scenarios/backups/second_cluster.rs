@@ -1,6 +1,7 @@
 //! A restore from a file that is rehearsed, repeated, or met by the original.
 
 use anyhow::{Result, bail, ensure};
+use serde_json::Value;
 
 use super::latest_backup::{await_label, await_note, label};
 use super::without_store::{RESTORE, Saved, boot_bare, expect_refusal};
@@ -203,5 +204,11 @@ fn expect_one_restore(ctx: &Context, saved: &Saved, first: &Host, second: &Host)
     ensure!(said.contains("still answers") && said.trim().ends_with("exit 1"), "{said}");
     wait_for(ctx, second, "muster health --ready", 120)?;
     wait_for(ctx, first, &format!("kubectl get node {}", second.name), 30)?;
-    run(first, HAS_NO_ALARM).map(drop)
+
+    // The backup has the Nodes of the machines that are off. They become findings after two minutes.
+    let is_expected = |found: &Value| found["fixed_by"] == "nobody" || found["rule"] == "node-not-ready";
+    ctx.until("only dead Nodes are reported", 30, || {
+        let health: Value = serde_json::from_str(&first.shell("muster health --all --output json; true")?)?;
+        Ok(health["findings"].as_array().is_some_and(|all| all.iter().all(is_expected)).then_some(()))
+    })
 }
