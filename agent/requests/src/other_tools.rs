@@ -22,7 +22,10 @@ pub async fn list_outside_restarts(
 
     let mut named = Vec::new();
     for daemon_set in &daemon_sets {
-        named.extend(read_kured_lock(&daemon_set.metadata, now_unix));
+        let locks = read_kured_lock(&daemon_set.metadata, now_unix);
+        if !locks.is_empty() && can_reboot_nodes(api, &daemon_set.metadata).await? {
+            named.extend(locks);
+        }
     }
     named.extend(plans.iter().flat_map(read_plan));
     if named.is_empty() {
@@ -34,6 +37,17 @@ pub async fn list_outside_restarts(
     let nodes = api.list(&Collection::<Node>::all().read_as::<PartialObjectMeta>(), &all).await?;
     named.retain(|restart| nodes.iter().any(|node| node.metadata.name() == restart.node));
     Ok(named)
+}
+
+/// Whether a DaemonSet has pods in the hosts' process namespace, as kured has. A tenant can annotate a DaemonSet, but
+/// Pod Security admits no such pod of theirs.
+async fn can_reboot_nodes(api: &KubeReader<'_>, named: &ObjectMeta) -> Result<bool, KubeError> {
+    let read = api.get_opt(&Collection::<DaemonSet>::within(named.namespace()), named.name()).await?;
+    let Some(DaemonSet { spec, status, .. }) = read else { return Ok(false) };
+
+    let has_host_pid = spec.and_then(|spec| spec.template.spec?.host_pid) == Some(true);
+    let has_such_pods = status.is_some_and(|status| status.updated_number_scheduled > Some(0));
+    Ok(has_host_pid && has_such_pods)
 }
 
 /// The annotation is one lock, or a list of them if kured may reboot several nodes at once.

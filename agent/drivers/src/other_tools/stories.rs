@@ -18,8 +18,11 @@ struct World {
 }
 
 fn kured(lock: Value) -> World {
-    let object =
-        json!({ "metadata": { "annotations": { "weave.works/kured-node-lock": lock.to_string() } } });
+    let object = json!({
+        "metadata": { "annotations": { "weave.works/kured-node-lock": lock.to_string() } },
+        "spec": { "template": { "spec": { "hostPID": true } } },
+        "status": { "updatedNumberScheduled": 3 },
+    });
     World {
         path: "/apis/apps/v1/namespaces/reboots/daemonsets/my-kured",
         object,
@@ -89,6 +92,20 @@ fn an_expired_lock_a_manual_one_and_an_idle_plan_hold_nothing_back() {
         let mut machine = Machine::new(World { is_idle: true, ..world });
         machine.run_until("nothing waits", |machine| {
             machine.with_story(|world, _| world.seen.explain_wait().is_none())
+        });
+    }
+}
+
+#[test]
+fn the_lock_of_a_daemon_set_that_cannot_reboot_a_node_holds_nothing_back() {
+    for part in ["spec", "status"] {
+        let mut world = World { is_idle: true, ..kured(lock("node3", 0)) };
+        world.object[part] = json!({});
+        Machine::new(world).run_until("the lock has been read", |machine| {
+            machine.with_story(|world, outside| {
+                outside.requests.iter().any(|call| World::is_effect(call))
+                    && world.seen.explain_wait().is_none()
+            })
         });
     }
 }

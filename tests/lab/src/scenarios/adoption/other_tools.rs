@@ -44,7 +44,11 @@ fn give_way(ctx: &mut Context) -> Result<()> {
     post(
         server,
         DAEMON_SETS,
-        &json!({ "apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": { "name": "kured" } }),
+        &json!({
+            "apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": { "name": "kured" },
+            "spec": { "template": { "spec": { "hostPID": true } } },
+            "status": { "updatedNumberScheduled": 4 },
+        }),
     )?;
     set_kured_lock(server, json!(lock.to_string()))?;
 
