@@ -1,3 +1,5 @@
+use std::sync::Arc;
+
 use muster_core::config::revisions::{Failure, Imported, Revision, Revisions};
 use muster_core::decide::Observed;
 use muster_core::decide::pause::PauseSeen;
@@ -213,7 +215,7 @@ fn a_machine_fails_only_if_it_worked_before_and_runs_the_new_settings() {
 #[test]
 fn an_agent_does_not_claim_to_try_a_change_before_its_k3s_has_restarted() {
     let (mut seen, mut trial) = (member(Default::default()), RevisionTrial::default());
-    let Data::Member { role, .. } = &mut seen.record.data else { panic!("no member") };
+    let Data::Member { role, .. } = &mut Arc::make_mut(&mut seen.record).data else { panic!("no member") };
     *role = Role::Agent;
 
     // Its first look comes before it has written k3s's files.
