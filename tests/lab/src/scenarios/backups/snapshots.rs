@@ -144,8 +144,10 @@ pub(super) fn copies(ctx: &mut Context) -> Result<()> {
         let found = other.shell(&format!("grep -rlF -e '{secret}' /root/backup; true"))?;
         ensure!(found.trim().is_empty(), "a secret is in {found}");
     }
-    // A disk loses a byte.
-    agent.shell(&format!("printf x | dd of={file} bs=1 seek=2000 conv=notrunc 2>/dev/null"))?;
+    // A disk flips the bits of one byte.
+    let mut bytes = agent.read(&file).context("the copy is gone")?;
+    bytes[2000] = !bytes[2000];
+    agent.write_mode(&file, bytes, 0o600)?;
     let said = agent.shell(&format!("muster backup verify {id}; echo $?"))?;
     ensure!(said.trim().ends_with('1'), "{said}");
     Ok(())
