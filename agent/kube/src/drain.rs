@@ -3,6 +3,7 @@
 //! A reboot can be postponed, so between the cordon and the evictions it waits until the drain can succeed. A drain
 //! that gives up leaves its cordon behind. The server that does the healing lifts it, as it does after a crash.
 
+mod budgets;
 mod operators;
 
 use std::time::Duration;
@@ -12,6 +13,7 @@ use muster_core::types::{brief, chain};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use self::budgets::Budget;
 use self::operators::Operated;
 use crate::client::EvictionMode;
 use crate::error::{describe_refusal, parse_status};
@@ -23,7 +25,7 @@ pub const REFUSES_TO_EVICT: &str = "Kubernetes refuses to evict";
 /// How the API server begins its message when a budget or a webhook refuses an eviction.
 const DELIBERATE_REFUSALS: [&str; 2] = ["The disruption budget", "admission webhook"];
 /// How often a drain may use up its timeout while pods still move. It is limited because healing waits meanwhile.
-const MAX_ROUNDS: usize = 5;
+const MAX_ROUNDS: u32 = 5;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between dry runs. It is longer, because each round makes a request for every pod of the machine.
 const DRY_RUN_INTERVAL: Duration = Duration::from_secs(5);
@@ -80,6 +82,7 @@ pub struct Pod {
     /// Why its last eviction was not granted.
     refusal: Option<String>,
     operated: Option<Operated>,
+    labels: Labels,
 }
 
 /// A text such as `ns/web and 2 more`. `None` without pods.
@@ -123,6 +126,7 @@ trait DrainedNode {
     async fn movable_pods(&self) -> Result<Vec<Pod>, KubeError>;
     /// Evicts a pod. Succeeds if the pod is now terminating or gone, or if a dry run says that it would be.
     async fn evict(&self, pod: &Pod, mode: EvictionMode) -> Result<(), String>;
+    async fn list_budgets(&self) -> Result<Vec<Budget>, KubeError>;
     /// A volume for whose last replica the Longhorn in this namespace will refuse the drain.
     async fn find_last_longhorn_replica(&self, namespace: &str) -> Result<Option<String>, KubeError>;
 }
@@ -176,6 +180,10 @@ impl DrainedNode for ApiNode<'_> {
         Err(first_cause.map_or_else(|| describe_refusal(&answer), |cause| brief(&cause.message)))
     }
 
+    async fn list_budgets(&self) -> Result<Vec<Budget>, KubeError> {
+        self.api.list_budgets().await
+    }
+
     async fn find_last_longhorn_replica(&self, namespace: &str) -> Result<Option<String>, KubeError> {
         self.api.find_last_longhorn_replica(namespace, self.name).await
     }
@@ -210,10 +218,14 @@ async fn drain(node: &impl DrainedNode, kind: &Drain, timeout: Duration) -> Resu
 /// Cordons the Node, and waits until every eviction would be granted, or until `timeout`. Returns the pods with the
 /// refusals that block the reboot. Without this wait, each attempt at a blocked reboot would evict all the other pods.
 async fn prepare_reboot(node: &impl DrainedNode, timeout: Duration) -> Result<Vec<Pod>, KubeError> {
-    let deadline = Instant::now() + timeout;
+    let latest = Instant::now() + timeout * MAX_ROUNDS;
+    let mut deadline = Instant::now() + timeout;
     let mut is_cordoned = false;
+    let mut first_uids = None;
     loop {
         let mut pods = node.movable_pods().await?;
+        let first_uids =
+            first_uids.get_or_insert_with(|| Vec::from_iter(pods.iter().map(|pod| pod.uid.clone())));
         // No eviction was tried yet, so this finds only a pod without a controller. A cordon would not help.
         if find_reboot_blocker(&pods).is_some() {
             return Ok(pods);
@@ -227,7 +239,19 @@ async fn prepare_reboot(node: &impl DrainedNode, timeout: Duration) -> Result<Ve
             pod.refusal = predict_refusal(node, pod).await;
         }
         operators::evict_awaited_replicas(node, &pods).await;
-        if find_reboot_blocker(&pods).is_none() || Instant::now() >= deadline {
+
+        let mut must_wait = find_reboot_blocker(&pods).is_some();
+        // A replacement that has returned to this Node does not count, or the evictions would never end.
+        let first_pods = Vec::from_iter(pods.iter_mut().filter(|pod| first_uids.contains(&pod.uid)));
+        if !must_wait && let Some(pod) = budgets::find_crowded(first_pods, &node.list_budgets().await?) {
+            // Only its replacement can show whether the budget lets the next pod go.
+            pod.refusal = node.evict(pod, EvictionMode::Real).await.err();
+            if pod.refusal.is_none() {
+                deadline = latest.min(Instant::now() + timeout);
+            }
+            must_wait = true;
+        }
+        if !must_wait || Instant::now() >= deadline {
             // Report a plain pod first, because an operator's pod may only be waiting for it.
             pods.sort_by_key(|pod| pod.operated.is_some());
             return Ok(pods);
@@ -302,6 +326,7 @@ fn movable(pods: &[pod::Pod]) -> Vec<Pod> {
             uid: pod.metadata.uid().to_owned(),
             refusal: None,
             operated: Operated::recognize(&pod.metadata),
+            labels: pod.metadata.labels.clone().unwrap_or_default(),
             controlled: pod.metadata.has_controller(),
             terminating: pod.metadata.is_deleted(),
             claims: pod.list_claims().map(|name| format!("{}/{name}", pod.metadata.namespace())).collect(),

@@ -59,6 +59,7 @@ fn pod(name: &str) -> Pod {
         "primary" | "replica" => json!({ "cnpg.io/cluster": "shop", "cnpg.io/podRole": "instance" }),
         "pooler" => json!({ "cnpg.io/cluster": "shop", "cnpg.io/podRole": "pooler" }),
         "other-replica" => json!({ "cnpg.io/cluster": "wiki", "cnpg.io/podRole": "instance" }),
+        _ if name.starts_with("twin") => json!({ "app": "twins" }),
         _ => json!({}),
     };
     let owners = json!([{ "kind": "Any", "name": "any", "controller": name != "bare" }]);
@@ -74,6 +75,7 @@ fn pod(name: &str) -> Pod {
 /// - A budget always protects `db-*`, and the dry runs for `unlucky` time out.
 /// - CloudNativePG protects `primary` until the Node is cordoned and `replica` has left.
 /// - Longhorn protects `manager` until the Node is cordoned and the volume of `writer` is detached.
+/// - A budget lets one `twin-*` go, and the next one when its replacement is ready.
 /// - An operator refuses the eviction of `vm`, and migrates it instead.
 #[derive(Default)]
 struct Machine {
@@ -82,6 +84,8 @@ struct Machine {
     cordoned_at: Cell<Option<Instant>>,
     evicted: RefCell<Vec<String>>,
     has_last_replica: bool,
+    /// How long the replacement of a twin needs to become ready. `None` if it fits on no other Node.
+    twin_starts_in: Option<Duration>,
 }
 
 impl Machine {
@@ -94,6 +98,14 @@ impl Machine {
         let has_passed = |at: Option<Instant>| at.is_some_and(|at| Instant::now() >= at + time);
         has_passed(self.cordoned_at.get())
             && self.pods.borrow().iter().all(|(pod, gone_at)| pod.name != name || has_passed(*gone_at))
+    }
+
+    fn is_twin_missing(&self) -> bool {
+        let is_replaced = |gone_at| self.twin_starts_in.is_some_and(|time| Instant::now() >= gone_at + time);
+        let is_missing = |(pod, gone_at): &(Pod, Option<Instant>)| {
+            pod.name.starts_with("twin") && gone_at.is_some_and(|at| !is_replaced(at))
+        };
+        self.pods.borrow().iter().any(is_missing)
     }
 
     fn end(&self, name: &str, after: Duration) {
@@ -129,6 +141,7 @@ impl DrainedNode for Machine {
         let is_protected = match name {
             "primary" => !self.is_rid_of("replica", SWITCHOVER),
             "manager" => !self.is_rid_of("writer", DETACHING) || self.has_last_replica,
+            _ if name.starts_with("twin") => self.is_twin_missing(),
             _ => name == "vm" || name.starts_with("db"),
         };
         if is_protected {
@@ -145,10 +158,16 @@ impl DrainedNode for Machine {
             _ => 0,
         };
         self.end(name, Duration::from_secs(seconds_to_stop));
-        if name == "pinned" {
-            self.pods.borrow_mut().push((Pod { uid: "pinned again".into(), ..pod.clone() }, None));
+        if name.contains("pinned") {
+            self.pods.borrow_mut().push((Pod { uid: format!("{name} again"), ..pod.clone() }, None));
         }
         Ok(())
+    }
+
+    async fn list_budgets(&self) -> Result<Vec<Budget>, KubeError> {
+        let selector = json!({ "matchLabels": { "app": "twins" } });
+        let budget = json!({ "metadata": { "namespace": "n" }, "spec": { "selector": selector } });
+        Ok(Vec::from_iter(Budget::of(stored(budget))))
     }
 
     async fn find_last_longhorn_replica(&self, _: &str) -> Result<Option<String>, KubeError> {
@@ -176,6 +195,27 @@ async fn a_reboot_that_cannot_happen_evicts_no_pod() {
     let held = "no controller would start the pod n/bare again";
     assert_eq!(machine.drain_for(Drain::Reboot).await, (Some(held.to_owned()), String::new()));
     assert_eq!(machine.cordoned_at.get(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_pods_move_only_once_a_shared_budget_has_let_its_pods_go() {
+    const NAMES: [&str; 5] = ["web", "twin-0", "twin-1", "twin-2", "twin-3"];
+    let (held, evicted) = Machine::with(&NAMES).drain_for(Drain::Reboot).await;
+    assert!(held.unwrap().contains("n/twin-1"));
+    assert_eq!(evicted, "twin-0");
+
+    let machine = Machine { twin_starts_in: Some(TIMEOUT * 3 / 4), ..Machine::with(&NAMES) };
+    let drained = machine.drain_for(Drain::Reboot).await;
+    assert_eq!(drained, (None, "twin-0 twin-1 twin-2 web twin-3".to_owned()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn pods_of_one_budget_that_return_to_the_node_hold_no_reboot() {
+    let machine =
+        Machine { twin_starts_in: Some(SWITCHOVER), ..Machine::with(&["twin-pinned-0", "twin-pinned-1"]) };
+    let (held, evicted) = machine.drain_for(Drain::Reboot).await;
+    assert_eq!(held, None);
+    assert!(evicted.matches("twin").count() <= 3, "{evicted}");
 }
 
 #[tokio::test(start_paused = true)]
