@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use muster_core::order::check::machines::check_reboots;
-use muster_core::order::reboot::{RebootNode, read_receipt};
+use muster_core::order::reboot::{Presence, RebootNode, read_receipt};
 use muster_core::order::{Blocker, Cause, Receipt, State};
 use muster_core::status::Status;
 use muster_core::types::labels::{CORDONED, ORDER};
@@ -95,8 +95,11 @@ pub fn follow_reboots(
         build_receipt(status, &ordered, current_nodes.as_deref())
     })?;
 
+    let exists = |name: &&str| current_nodes.iter().flatten().any(|node| node.name == *name);
+    let rebooted = Vec::from_iter(ordered.iter().map(|node| &*node.name).filter(exists));
+    let names = if rebooted.is_empty() { "no machine".to_owned() } else { listed(&rebooted) };
     Ok(answer.conclude(
-        &format!("Done: {} rebooted.", listed(&Vec::from_iter(ordered.iter().map(|node| &*node.name)))),
+        &format!("Done: {names} rebooted."),
         "To see the progress: muster status. To stop: muster reboot --cancel",
     ))
 }
@@ -163,10 +166,11 @@ fn build_receipt(status: &Status, ordered: &[OrderedReboot], nodes: Option<&[Nod
     let compare = |before: &OrderedReboot| {
         let name = before.name.clone();
         let Some(node) = nodes.unwrap_or_default().iter().find(|node| node.name == name) else {
-            return RebootNode { name, ..RebootNode::default() };
+            return RebootNode { name, presence: Presence::Gone, ..RebootNode::default() };
         };
         RebootNode {
             name,
+            presence: if node.is_ready() { Presence::Ready } else { Presence::NotReady },
             is_ordered: has_open_reboot(node),
             is_cordoned: node.labels.contains_key(CORDONED),
             has_turn: node.labels.contains_key(ORDER),

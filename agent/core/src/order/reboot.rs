@@ -1,14 +1,27 @@
 //! The receipt of `muster reboot`. A machine forgets the order when it boots, so the progress is read from its Node.
 
-use super::blockers::{describe_idle_machine, find_cluster_blocker, find_reported_blocker};
+use super::blockers::{describe_idle_machine, describe_silence, find_cluster_blocker, find_reported_blocker};
+use super::rollout::AGENT_TIMEOUT_SECONDS;
 use super::{Blocker, Cause, OrderId, OrderKind, Receipt, Stage, State, Step};
+use crate::gossip::Role;
 use crate::status::{Status, StatusPeer};
 use crate::types::{Rule, listed};
+
+/// What the list of Nodes says of a machine.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Presence {
+    #[default]
+    Ready,
+    NotReady,
+    /// Its Node was deleted, for example after its cloud had terminated it.
+    Gone,
+}
 
 /// The Node of a machine that was ordered to reboot.
 #[derive(Debug, Clone, Default)]
 pub struct RebootNode {
     pub name: String,
+    pub presence: Presence,
     /// Whether it still has the operator's order.
     pub is_ordered: bool,
     pub is_cordoned: bool,
@@ -20,13 +33,24 @@ pub struct RebootNode {
 
 impl RebootNode {
     fn is_cancelled(&self) -> bool {
-        !self.is_ordered && !self.has_turn && !self.has_booted
+        self.presence != Presence::Gone && !self.is_ordered && !self.has_turn && !self.has_booted
+    }
+
+    /// Whether this is an agent that went down before its turn. Nothing that Muster does brings it back.
+    fn is_lost_agent(&self, machines: &[StatusPeer]) -> bool {
+        let is_down = self.presence == Presence::NotReady;
+        let is_lost = |machine: &StatusPeer| {
+            let is_silent = machine.silent_seconds.is_some_and(|silent| silent >= AGENT_TIMEOUT_SECONDS);
+            machine.role != Role::Server && !machine.live && (is_down || is_silent)
+        };
+        !self.has_turn && !self.has_booted && find_machine(machines, &self.name).map_or(is_down, is_lost)
     }
 
     fn describe_step(&self, machines: &[StatusPeer]) -> Step {
         let machine = find_machine(machines, &self.name);
         let is_back = self.has_booted && !self.has_turn && machine.is_some_and(StatusPeer::serves);
         let (stage, note) = match () {
+            () if self.presence == Presence::Gone => (Stage::Done, "left out: its Node was deleted"),
             () if is_back => (Stage::Done, "done"),
             () if self.has_booted => (Stage::Running, "k3s is starting"),
             () if self.has_turn => (Stage::Running, "reboots"),
@@ -52,8 +76,23 @@ pub fn read_receipt(status: &Status, nodes: &[RebootNode]) -> Receipt {
             Blocker::new(Cause::Cancelled, format!("the reboot of {} was cancelled", listed(&cancelled)));
         return Receipt { id, state: State::Refused(blocker), steps };
     }
-    let blocker = find_blocker(status, &machines, &unfinished);
+
+    let is_lost =
+        |step: &&Step| nodes.iter().any(|node| node.name == step.name && node.is_lost_agent(&machines));
+    let (lost, awaited): (Vec<&Step>, Vec<&Step>) = unfinished.into_iter().partition(is_lost);
+    let blocker = match lost.first() {
+        Some(step) if awaited.is_empty() && !status.has_just_started() => {
+            Some(describe_lost_agent(&step.name))
+        }
+        _ => find_blocker(status, &machines, &awaited),
+    };
     Receipt::from_steps(id, steps, blocker)
+}
+
+fn describe_lost_agent(name: &str) -> Blocker {
+    let next =
+        format!("start it, or remove it with muster remove {name}. No other machine waits for its reboot");
+    describe_silence(name).with_advice(next).needing_person()
 }
 
 /// Names are reused, so this prefers the live machine of a name.

@@ -11,7 +11,7 @@ use crate::types::{
 };
 
 /// An agent that has been silent for this many seconds is not waited for. It follows when it is back.
-const AGENT_TIMEOUT_SECONDS: u64 = 120;
+pub(super) const AGENT_TIMEOUT_SECONDS: u64 = 120;
 
 pub fn awaited_machines(status: &Status) -> Vec<StatusPeer> {
     let is_awaited = |machine: &StatusPeer| {

@@ -1,7 +1,7 @@
 use serde_json::json;
 
 use super::leave::LeaveOrder;
-use super::reboot::RebootNode;
+use super::reboot::{Presence, RebootNode};
 use super::*;
 use crate::decide::heal::LeaveRequest;
 use crate::gossip::testing::{claim, signer};
@@ -87,6 +87,29 @@ fn a_reboot_is_done_when_the_machine_has_booted_and_takes_pods_again() {
     assert_eq!(read(RebootNode { has_turn: true, ..booted.clone() }).state, State::Running);
     assert_eq!(read(booted).state, State::Done);
     assert!(matches!(read(RebootNode { is_ordered: false, ..ordered_to_reboot() }).state, State::Refused(_)));
+}
+
+#[test]
+fn a_rolling_reboot_leaves_out_a_deleted_node() {
+    let gone = RebootNode { name: "spot".to_owned(), presence: Presence::Gone, ..RebootNode::default() };
+    let booted = RebootNode { has_booted: true, is_ordered: false, ..ordered_to_reboot() };
+    assert_eq!(reboot::read_receipt(&testing::cluster(), &[gone, booted]).state, State::Done);
+}
+
+#[test]
+fn an_agent_that_died_before_its_turn_ends_the_wait_after_all_other_reboots() {
+    let mut status = testing::cluster();
+    status.peers[AGENT].live = false;
+    let needs_person = |nodes: &[RebootNode]| {
+        reboot::read_receipt(&status, nodes).state.blocker().is_some_and(|blocker| blocker.needs_person)
+    };
+    let dead = || RebootNode { presence: Presence::NotReady, ..ordered_to_reboot() };
+
+    assert!(needs_person(&[dead()]));
+    assert!(needs_person(&[RebootNode { name: "forgotten".to_owned(), ..dead() }]));
+    assert!(!needs_person(&[ordered_to_reboot()]), "its Node is still Ready");
+    assert!(!needs_person(&[RebootNode { has_turn: true, ..dead() }]), "it reboots");
+    assert!(!needs_person(&[dead(), RebootNode { name: "node2".to_owned(), ..ordered_to_reboot() }]));
 }
 
 #[test]

@@ -258,6 +258,7 @@ impl World {
                 is_cordoned: node.cordoned,
                 has_turn: node.order == Some(Turn::Reboot),
                 has_booted: !machine.maintenance.needs_reboot,
+                ..RebootNode::default()
             })
             .collect()
     }
