@@ -51,8 +51,8 @@ impl VitalsSeen {
 
     /// Each workload keeps the time since which it lacks pods, even if the number of its pods changes.
     fn record_lacking(&mut self, now: Instant, found: Known<Vec<UnreadyWorkload>>) {
-        let before = std::mem::take(&mut self.lacking);
         let Known::Yes(found) = found else { return };
+        let before = std::mem::take(&mut self.lacking);
         for workload in found {
             let earlier = before.iter().find(|(earlier, _)| earlier.name == workload.name);
             self.lacking.insert(workload, earlier.map_or(now, |(_, since)| *since));
@@ -192,11 +192,11 @@ mod tests {
             status.lacking.iter().map(|one| (one.name.as_str(), one.pods, one.seconds)).collect();
         assert_eq!(lacking, [("deployment/a", 2, 90), ("deployment/b", 1, 60)]);
         assert_eq!(status.idle, [(COMPONENTS[0].to_owned(), 60)].into());
-        // An unknown state is no fault.
+        // A failed list does not say that the pods are back. A Lease that was not read may have been renewed.
         seen.record_lacking(at(110), Known::unknown("the API", "no answer"));
         seen.record_lease_renewal(at(110), COMPONENTS[0], None);
         let status = seen.status(at(200), &[]);
-        assert_eq!((status.lacking.len(), status.idle.get(COMPONENTS[0])), (0, None));
+        assert_eq!((status.lacking.len(), status.idle.get(COMPONENTS[0])), (2, None));
     }
 
     #[test]
