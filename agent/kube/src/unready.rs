@@ -1,4 +1,5 @@
-//! Finds the workloads of `kube-system` that lack pods, and what keeps them from running.
+//! Finds the workloads of `kube-system` that lack pods, the HelmCharts that are not installed, and what keeps them
+//! from running.
 
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::batch::v1::Job;
@@ -8,12 +9,14 @@ use muster_core::types::brief;
 use crate::objects::Object;
 use crate::objects::pod::Pod;
 use crate::prelude::*;
+use crate::workloads::CHART_LABEL;
 
 /// A workload that lacks pods.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UnreadyWorkload {
     /// Its name for kubectl, such as `deployment/coredns`.
     pub name: String,
+    pub namespace: String,
     /// How many pods are not there or not ready.
     pub unready_pods: u64,
     /// Kubernetes's reason, such as an image that cannot be pulled.
@@ -23,7 +26,8 @@ pub struct UnreadyWorkload {
 impl UnreadyWorkload {
     fn of(kind: &str, metadata: &ObjectMeta, unready_pods: Option<i32>) -> Option<Self> {
         let unready_pods = u64::try_from(unready_pods?).ok().filter(|count| *count > 0)?;
-        Some(Self { name: format!("{kind}/{}", metadata.name()), unready_pods, cause: None })
+        let name = format!("{kind}/{}", metadata.name());
+        Some(Self { name, namespace: metadata.namespace().to_owned(), unready_pods, cause: None })
     }
 
     fn of_deployment(deployment: Deployment) -> Option<Self> {
@@ -34,16 +38,19 @@ impl UnreadyWorkload {
         Self::of("daemonset", &daemon_set.metadata, daemon_set.status?.number_unavailable)
     }
 
-    /// A running Helm job counts, because an add-on such as Traefik has no other workload until it is installed.
+    /// A Helm job counts until it has succeeded, because its chart may have no other workload before that.
     fn of_job(job: Job) -> Option<Self> {
         let is_install = job.metadata.name().starts_with("helm-install-");
-        Self::of("job", &job.metadata, job.status?.active.filter(|_| is_install))
+        let has_succeeded = job.status.is_some_and(|status| status.succeeded > Some(0));
+        Self::of("job", &job.metadata, (is_install && !has_succeeded).then_some(1))
     }
 
     /// Takes the cause from this pod, if it is the first of the workload that has one.
     fn learn_cause(&mut self, pod: &Pod) {
         let own_name = self.name.split_once('/').map_or("", |(_, name)| name);
-        if self.cause.is_none() && pod.metadata.name().starts_with(&format!("{own_name}-")) {
+        let is_own = pod.metadata.namespace() == self.namespace
+            && pod.metadata.name().starts_with(&format!("{own_name}-"));
+        if self.cause.is_none() && is_own {
             self.cause = find_cause(pod);
         }
     }
@@ -64,10 +71,14 @@ fn find_cause(pod: &Pod) -> Option<String> {
 
 impl KubeReader<'_> {
     pub async fn list_unready_system_workloads(&self) -> Result<Vec<UnreadyWorkload>, KubeError> {
-        let mut workloads =
-            self.list_unready(Collection::in_system(), UnreadyWorkload::of_deployment).await?;
-        workloads.extend(self.list_unready(Collection::in_system(), UnreadyWorkload::of_daemon_set).await?);
-        workloads.extend(self.list_unready(Collection::in_system(), UnreadyWorkload::of_job).await?);
+        let all = ListParams::default();
+        let of_charts = ListParams::default().labels(CHART_LABEL);
+        let mut workloads = [
+            self.list_unready(Collection::in_system(), &all, UnreadyWorkload::of_deployment).await?,
+            self.list_unready(Collection::in_system(), &all, UnreadyWorkload::of_daemon_set).await?,
+            self.list_unready(Collection::all(), &of_charts, UnreadyWorkload::of_job).await?,
+        ]
+        .concat();
 
         if !workloads.is_empty() {
             let learn_causes = |pod: Pod| {
@@ -75,7 +86,7 @@ impl KubeReader<'_> {
                 None::<()>
             };
             // Without the pods, the workloads are still reported.
-            drop(self.list_reduced(&Collection::in_system(), &ListParams::default(), learn_causes).await);
+            drop(self.list_reduced(&Collection::in_system(), &all, learn_causes).await);
         }
         workloads.sort();
         Ok(workloads)
@@ -84,9 +95,10 @@ impl KubeReader<'_> {
     async fn list_unready<K: Object>(
         &self,
         workloads: Collection<K>,
+        params: &ListParams,
         judge: fn(K) -> Option<UnreadyWorkload>,
     ) -> Result<Vec<UnreadyWorkload>, KubeError> {
-        let unready = self.list_reduced(&workloads, &ListParams::default(), judge).await;
+        let unready = self.list_reduced(&workloads, params, judge).await;
         Ok(unless_missing(unready)?.unwrap_or_default())
     }
 
@@ -120,7 +132,8 @@ mod tests {
             named(name, json!({ "containerStatuses": [{ "state": state }] }))
         };
         let cause_of = |name: &str| {
-            let mut workload = UnreadyWorkload { name: name.to_owned(), unready_pods: 1, cause: None };
+            let mut workload =
+                UnreadyWorkload { name: name.to_owned(), namespace: "n".to_owned(), ..Default::default() };
             workload.learn_cause(&waits("other-1", "Error"));
             workload.learn_cause(&waits("coredns-1", "ErrImagePull"));
             workload.cause
@@ -141,11 +154,17 @@ mod tests {
             UnreadyWorkload::of_daemon_set(named("svclb", json!({ "numberUnavailable": 2 }))),
             UnreadyWorkload::of_job(named("helm-install-traefik", json!({ "active": 1 }))),
             UnreadyWorkload::of_job(named("helm-install-traefik-crd", json!({ "succeeded": 1 }))),
+            UnreadyWorkload::of_job(named("helm-install-shop", json!({ "failed": 1 }))),
             UnreadyWorkload::of_job(named("backup", json!({ "active": 1 }))),
         ];
         assert_eq!(
             Vec::from_iter(found.iter().flatten().map(|one| (one.name.as_str(), one.unready_pods))),
-            [("deployment/coredns", 1), ("daemonset/svclb", 2), ("job/helm-install-traefik", 1)]
+            [
+                ("deployment/coredns", 1),
+                ("daemonset/svclb", 2),
+                ("job/helm-install-traefik", 1),
+                ("job/helm-install-shop", 1)
+            ]
         );
     }
 }

@@ -21,6 +21,9 @@ use crate::prelude::*;
 /// Secret, because one that is encrypted with a wrong key would break the other servers.
 const UNUSED_LABEL: &str = "muster.invalid/none";
 
+/// k3s puts it on the Job of each HelmChart.
+pub(crate) const CHART_LABEL: &str = "helmcharts.helm.cattle.io/chart";
+
 pub struct Workloads {
     /// Whether each workload runs: this machine's pods of the system's DaemonSets, and on a server the
     /// Deployments of `kube-system`. A Helm job counts once it has finished.
@@ -51,7 +54,7 @@ pub async fn check(api: &KubeReader<'_>, role: K3sRole, node: &str) -> anyhow::R
 }
 
 async fn read_helm_jobs(api: &KubeReader<'_>) -> Result<BTreeMap<String, bool>, KubeError> {
-    let of_charts = ListParams::default().labels("helmcharts.helm.cattle.io/chart");
+    let of_charts = ListParams::default().labels(CHART_LABEL);
     let jobs =
         unless_missing(api.list(&Collection::<Job>::in_system(), &of_charts).await)?.unwrap_or_default();
 

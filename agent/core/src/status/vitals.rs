@@ -16,7 +16,7 @@ pub struct StatusVitals {
     /// The external database that keeps the cluster, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub datastore: Option<StatusDatastore>,
-    /// Deployments and DaemonSets of `kube-system` that lack pods, as a server sees them.
+    /// Deployments and DaemonSets of `kube-system` that lack pods, and unfinished Helm jobs, as a server sees them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lacking: Vec<StatusLacking>,
     /// Parts of Kubernetes that have stopped working, such as `kube-scheduler`, and for how many seconds.
@@ -144,6 +144,9 @@ pub struct KindSize {
 pub struct StatusLacking {
     /// Its name for kubectl, such as `deployment/coredns`.
     pub name: String,
+    /// Its namespace, unless that is `kube-system`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
     /// How many pods are missing or not ready.
     pub pods: u64,
     /// Kubernetes's reason.

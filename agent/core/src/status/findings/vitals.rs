@@ -48,8 +48,17 @@ pub(super) fn findings(status: &Status, now_unix: i64, found: &mut Vec<Finding>)
 fn add_missing_pods(vitals: &StatusVitals, found: &mut Vec<Finding>) {
     for workload in vitals.lacking.iter().filter(|workload| workload.seconds >= MISSING_POD_GRACE_SECONDS) {
         let cause = workload.cause.as_ref().map_or_else(String::new, |cause| format!(" ({cause})"));
-        let detail = format!("{} lacks {} of its pods{cause}", workload.name, workload.pods);
-        let next = format!("run kubectl -n kube-system describe {}", workload.name);
+        let name = &workload.name;
+        let kubectl = format!("run kubectl -n {}", workload.namespace.as_deref().unwrap_or("kube-system"));
+        let (detail, next) = match name.strip_prefix("job/helm-install-") {
+            Some(chart) => {
+                (format!("the HelmChart {chart} is not installed{cause}"), format!("{kubectl} logs {name}"))
+            }
+            None => (
+                format!("{name} lacks {} of its pods{cause}", workload.pods),
+                format!("{kubectl} describe {name}"),
+            ),
+        };
         let why = Why::new(Rule::SystemPodsMissing, detail, next);
         found.push(finding(FixedBy::You, Some(workload.seconds), why));
     }
@@ -295,6 +304,16 @@ mod tests {
             let text = vitals.to_string();
             assert_eq!(rules(vitals), expected.map(str::to_owned).into_iter().collect::<Vec<_>>(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_chart_that_does_not_install_is_named_with_the_way_to_its_log() {
+        let job = json!({"name": "job/helm-install-shop", "namespace": "apps", "pods": 1, "seconds": 300});
+        let mut found = Vec::new();
+        add_missing_pods(&serde_json::from_value(json!({ "lacking": [job] })).unwrap(), &mut found);
+
+        assert_eq!(found[0].why.detail, "the HelmChart shop is not installed");
+        assert_eq!(found[0].why.next, "run kubectl -n apps logs job/helm-install-shop");
     }
 
     #[test]

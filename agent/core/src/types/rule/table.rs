@@ -1533,9 +1533,9 @@ rules! {
             | "reports it. A restart does not renew a CA"
             | "[renew the CAs](ageing.md#renew-the-cas)";
         SystemPodsMissing "system-pods-missing" Either:
-            "a workload in `kube-system` has lacked pods for 5 minutes"
+            "a workload in `kube-system` has lacked pods for 5 minutes, or a HelmChart has not installed for as long"
             | "nothing: Kubernetes starts them"
-            | "`kubectl -n kube-system describe`, with the name that `muster health --all` gives";
+            | "`kubectl describe` or `kubectl logs`, as `muster health --all` advises";
         KubernetesIdle "kubernetes-idle" Either:
             "kube-scheduler or kube-controller-manager has stopped working"
             | "nothing"

@@ -8,6 +8,7 @@ use muster_core::status::{StatusEtcd, StatusLacking, StatusVitals, UpgradePlans}
 use muster_core::types::{Instant, Known};
 use muster_k3s::facts::ListedMember;
 use muster_k3s::vitals::{EtcdMetrics, EtcdState, etcd_metrics};
+use muster_kube::SYSTEM_NAMESPACE;
 use muster_kube::unready::UnreadyWorkload;
 use muster_sys::edge::{clock, fs};
 
@@ -54,7 +55,10 @@ impl VitalsSeen {
         let Known::Yes(found) = found else { return };
         let before = std::mem::take(&mut self.lacking);
         for workload in found {
-            let earlier = before.iter().find(|(earlier, _)| earlier.name == workload.name);
+            let is_same = |other: &UnreadyWorkload| {
+                other.name == workload.name && other.namespace == workload.namespace
+            };
+            let earlier = before.iter().find(|(earlier, _)| is_same(earlier));
             self.lacking.insert(workload, earlier.map_or(now, |(_, since)| *since));
         }
     }
@@ -103,6 +107,7 @@ impl VitalsSeen {
         let seconds_since = |since: &Instant| (now - *since).as_secs();
         let lacking = self.lacking.iter().map(|(workload, since)| StatusLacking {
             name: workload.name.clone(),
+            namespace: Some(workload.namespace.clone()).filter(|namespace| namespace != SYSTEM_NAMESPACE),
             pods: workload.unready_pods,
             cause: workload.cause.clone(),
             seconds: seconds_since(since),
@@ -179,8 +184,11 @@ mod tests {
     #[test]
     fn each_fault_has_the_time_at_which_it_began() {
         let mut seen = VitalsSeen::default();
-        let lacks =
-            |name: &str, pods| UnreadyWorkload { name: name.to_owned(), unready_pods: pods, cause: None };
+        let lacks = |name: &str, pods| UnreadyWorkload {
+            name: name.to_owned(),
+            unready_pods: pods,
+            ..Default::default()
+        };
         seen.record_lacking(at(10), Known::Yes(vec![lacks("deployment/a", 1)]));
         seen.record_lacking(at(40), Known::Yes(vec![lacks("deployment/a", 2), lacks("deployment/b", 1)]));
         for (now, renewed) in [(10, "x"), (40, "y"), (70, "y"), (100, "y")] {
@@ -243,7 +251,8 @@ mod tests {
             _ => None,
         }));
         machine.with_story(|_, outside| {
-            let lacking = json!({ "status": { "unavailableReplicas": 1 } });
+            let lacking =
+                json!({ "metadata": { "namespace": "kube-system" }, "status": { "unavailableReplicas": 1 } });
             outside.api.put("/apis/apps/v1/namespaces/kube-system/deployments/coredns", lacking);
             outside.api.put("/apis/upgrade.cattle.io/v1/namespaces/system-upgrade/plans/servers", json!({}));
             outside.write(outside.paths.data_dir.join("server/tls/dynamic-cert.json"), "12345");
@@ -269,6 +278,7 @@ mod tests {
                 etcd: Some(etcd),
                 lacking: vec![StatusLacking {
                     name: "deployment/coredns".into(),
+                    namespace: None,
                     pods: 1,
                     cause: None,
                     seconds: 31,
