@@ -1,5 +1,5 @@
 //! Checks that the local k3s works: whether the cluster can be read through it, and which system workloads run.
-//! It also reports the grace periods of this machine's pods, and a pod that is stuck while it starts.
+//! It also reports the grace periods of this machine's pods, and the pods that are stuck while they start or stop.
 
 use std::collections::BTreeMap;
 
@@ -24,6 +24,7 @@ const UNUSED_LABEL: &str = "muster.invalid/none";
 /// k3s puts it on the Job of each HelmChart.
 pub(crate) const CHART_LABEL: &str = "helmcharts.helm.cattle.io/chart";
 
+#[derive(Default)]
 pub struct Workloads {
     /// Whether each workload runs: this machine's pods of the system's DaemonSets, and on a server the
     /// Deployments of `kube-system`. A Helm job counts once it has finished.
@@ -32,6 +33,8 @@ pub struct Workloads {
     pub grace_seconds: BTreeMap<String, u64>,
     /// The UID of the newest pod whose containers this machine fails to start.
     pub stuck_pod: Option<String>,
+    /// The deleted pods that this machine has not stopped within their grace period, as `namespace/name`.
+    pub overdue_pods: Vec<String>,
 }
 
 pub async fn check(api: &KubeReader<'_>, role: K3sRole, node: &str) -> anyhow::Result<Workloads> {
@@ -50,7 +53,8 @@ pub async fn check(api: &KubeReader<'_>, role: K3sRole, node: &str) -> anyhow::R
     let grace_seconds = collect_grace_periods(&pods);
     let stuck_pod = find_stuck_pod(&pods, clock::wall_seconds());
     running.extend(judge_daemon_sets(&pods));
-    Ok(Workloads { running, grace_seconds, stuck_pod })
+    let overdue_pods = list_overdue_pods(&pods, clock::wall_seconds());
+    Ok(Workloads { running, grace_seconds, stuck_pod, overdue_pods })
 }
 
 async fn read_helm_jobs(api: &KubeReader<'_>) -> Result<BTreeMap<String, bool>, KubeError> {
@@ -76,6 +80,16 @@ fn find_stuck_pod(pods: &[Pod], now_unix: i64) -> Option<String> {
         waits && !is_recent && pod.metadata.label(POD_TEST).is_none()
     });
     stuck.max_by_key(|pod| &pod.status().start_time).map(|pod| pod.metadata.uid().to_owned())
+}
+
+/// The kubelet sets the grace period to zero once it has freed a pod's volumes. From then on only a finalizer can hold
+/// the pod, and that is no fault of the machine.
+fn list_overdue_pods(pods: &[Pod], now_unix: i64) -> Vec<String> {
+    let overdue = pods.iter().map(|pod| &pod.metadata).filter(|pod| {
+        pod.deletion_grace_period_seconds > Some(0)
+            && to_unix(&pod.deletion_timestamp).is_some_and(|deadline| deadline < now_unix)
+    });
+    overdue.map(|pod| format!("{}/{}", pod.namespace(), pod.name())).collect()
 }
 
 fn collect_grace_periods(pods: &[Pod]) -> BTreeMap<String, u64> {
@@ -171,6 +185,23 @@ mod tests {
             found,
             [("daemonset calico/x".to_owned(), false), ("daemonset kube-system/x".to_owned(), true)].into()
         );
+    }
+
+    #[test]
+    fn a_deleted_pod_is_overdue_after_its_grace_period_unless_only_a_finalizer_holds_it() {
+        let pod = |name: &str, deadline: &str, grace: u32| {
+            let deadline = format!("1970-01-01T00:{deadline}Z");
+            json!({ "metadata": {
+                "namespace": "n", "name": name, "deletionTimestamp": deadline, "deletionGracePeriodSeconds": grace,
+            } })
+        };
+        let pods = [
+            pod("hangs", "01:00", 30),
+            pod("stops", "11:00", 600),
+            pod("held", "01:00", 0),
+            json!({ "metadata": {} }),
+        ];
+        assert_eq!(list_overdue_pods(&list(&pods), 600), ["n/hangs"]);
     }
 
     #[test]

@@ -290,6 +290,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::BackupUntried, REPORT),
     (Rule::DatastoreBackupOld, REPORT),
     (Rule::SystemPodsMissing, REPORT),
+    (Rule::PodStuckTerminating, REPORT),
     (Rule::KubernetesIdle, REPORT),
     (Rule::CertificateEnds, REPORT),
     (Rule::CertificateExpired, Restores),

@@ -31,8 +31,8 @@ pub use lasting::Lasting;
 pub use tick::{note_overdue_warnings, parked_status, status};
 pub use timeline::{PhaseTime, Timeline};
 pub use vitals::{
-    Discarded, KindSize, StatusDatastore, StatusEtcd, StatusLacking, StatusOutOfMemory, StatusVitals,
-    UpgradePlans,
+    Discarded, KindSize, StatusDatastore, StatusEtcd, StatusLacking, StatusOutOfMemory, StatusOverduePod,
+    StatusVitals, UpgradePlans,
 };
 
 use self::checks::Checks;

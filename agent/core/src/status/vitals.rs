@@ -19,6 +19,9 @@ pub struct StatusVitals {
     /// Deployments and DaemonSets of `kube-system` that lack pods, and unfinished Helm jobs, as a server sees them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lacking: Vec<StatusLacking>,
+    /// Of this machine's deleted pods, the one that has outlived its grace period the longest.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub overdue_pod: Option<StatusOverduePod>,
     /// Parts of Kubernetes that have stopped working, such as `kube-scheduler`, and for how many seconds.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub idle: BTreeMap<String, u64>,
@@ -152,6 +155,15 @@ pub struct StatusLacking {
     /// Kubernetes's reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
+    pub seconds: u64,
+}
+
+/// A deleted pod that the kubelet has not stopped within its grace period.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StatusOverduePod {
+    /// Such as `shop/web-0`.
+    pub name: String,
+    /// For how long Muster has seen it overdue.
     pub seconds: u64,
 }
 

@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 use super::k3s::K3s;
 use super::report::nodes::NodeSensor;
 use super::report::out_of_memory::{K3sDeaths, ShortageCheck};
+use super::report::stuck_pods::StuckPods;
 use super::report::vitals::VitalsSensor;
 use super::tasks::{Job, Probe};
 
@@ -21,7 +22,7 @@ pub struct Health {
     pub(super) memory_shortage: Probe<ShortageCheck>,
     pub(super) k3s_deaths: K3sDeaths,
     pub(super) workload_check: Job<Check>,
-    pub(super) stuck_pod: Arc<Mutex<Option<String>>>,
+    pub(super) stuck_pods: Arc<Mutex<StuckPods>>,
 }
 
 impl Health {
@@ -32,7 +33,7 @@ impl Health {
             memory_shortage: Probe::new(wake),
             k3s_deaths: K3sDeaths::default(),
             workload_check: Job::default(),
-            stuck_pod: Arc::default(),
+            stuck_pods: Arc::default(),
         }
     }
 
@@ -47,7 +48,7 @@ impl Health {
 
     /// The UID of the newest pod that did not start here, by the last check of the workloads.
     pub fn stuck_pod(&self) -> Option<String> {
-        lock(&self.stuck_pod).clone()
+        lock(&self.stuck_pods).starting.clone()
     }
 
     /// Whether the latest list of the Nodes has worked. `None` before the first one.

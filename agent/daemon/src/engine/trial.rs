@@ -55,17 +55,17 @@ impl Health {
         let kube_client = Surveyor { role, ..surveyor.clone() };
         let node = seen.node.name.clone();
         let run_dir = settings.run_dir.clone();
-        let stuck_pod = std::sync::Arc::clone(&self.stuck_pod);
+        let stuck_pods = std::sync::Arc::clone(&self.stuck_pods);
         self.workload_check.begin(&surveyor.wake, async move {
             let began = clock::now();
             let found = match kube_client.reader().required("k3s has not written its certificates") {
                 Ok(api) => workloads::check(&api, role, &node).await.map_err(|cause| format!("{cause:#}")),
                 Err(missing) => Err(missing.to_string()),
             };
-            // The same pod list also gives the pods' grace periods, and the pod that is stuck, if any.
+            // The same pod list also gives the pods' grace periods, and the pods that are stuck.
             if let Ok(workloads) = &found {
                 GracePeriods::save(&run_dir, &workloads.grace_seconds);
-                lock(&stuck_pod).clone_from(&workloads.stuck_pod);
+                lock(&stuck_pods).record(began, workloads);
             }
             let unread = |cause: String| Unread { what: "the workloads".into(), cause: cause.into() };
             Check { began, workloads: found.map(|workloads| workloads.running).map_err(unread) }

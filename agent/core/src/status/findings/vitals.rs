@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::{Finding, FixedBy, finding};
 use crate::gossip::Role;
 use crate::k3s::authority::{CA_ADVICE, CA_WARNING_SECONDS, is_ca};
-use crate::status::{Status, StatusEtcd, StatusOutOfMemory, StatusVitals};
+use crate::status::{Status, StatusEtcd, StatusOutOfMemory, StatusOverduePod, StatusVitals};
 use crate::types::{Rule, Why, format_duration, mebibytes};
 
 /// Muster renews certificates 30 days before they expire. After half of that time the renewal has failed.
@@ -19,6 +19,8 @@ const API_CERTIFICATE_WARNING_BYTES: u64 = 100 << 10;
 const MAX_QUOTA: u64 = 8 << 30;
 /// How long system pods may be missing unreported, because some are missing whenever a machine restarts.
 const MISSING_POD_GRACE_SECONDS: u64 = 300;
+/// How long a kubelet may take to free the volumes of a pod that has stopped.
+const TEARDOWN_GRACE_SECONDS: u64 = 300;
 /// How many minor releases an agent may be older than the servers.
 const MAX_MINOR_SKEW: u32 = 3;
 
@@ -28,6 +30,7 @@ pub(super) fn findings(status: &Status, now_unix: i64, found: &mut Vec<Finding>)
         add_etcd_findings(etcd, found);
     }
     add_missing_pods(vitals, found);
+    found.extend(vitals.overdue_pod.as_ref().and_then(describe_overdue_pod));
     add_idle_components(vitals, found);
     add_expiring_certificates(&vitals.certificates, now_unix, found);
     if vitals.api_certificate_bytes.is_some_and(|bytes| bytes > API_CERTIFICATE_WARNING_BYTES) {
@@ -62,6 +65,14 @@ fn add_missing_pods(vitals: &StatusVitals, found: &mut Vec<Finding>) {
         let why = Why::new(Rule::SystemPodsMissing, detail, next);
         found.push(finding(FixedBy::You, Some(workload.seconds), why));
     }
+}
+
+fn describe_overdue_pod(pod: &StatusOverduePod) -> Option<Finding> {
+    (pod.seconds >= TEARDOWN_GRACE_SECONDS).then(|| {
+        let detail = format!("the pod {} was deleted, but this machine cannot stop it", pod.name);
+        let next = "check whether one of its volumes hangs, such as an NFS share. If nothing frees it, reboot this machine";
+        finding(FixedBy::You, Some(pod.seconds), Why::new(Rule::PodStuckTerminating, detail, next))
+    })
 }
 
 /// Reports the components, such as kube-scheduler, that no longer renew their Lease.
@@ -288,6 +299,8 @@ mod tests {
                 json!({"lacking": [{"name": "deployment/coredns", "pods": 1, "seconds": 400}]}),
                 Some("system-pods-missing"),
             ),
+            (json!({"overdue_pod": {"name": "shop/web-0", "seconds": 299}}), None),
+            (json!({"overdue_pod": {"name": "shop/web-0", "seconds": 300}}), Some("pod-stuck-terminating")),
             (json!({"idle": {"kube-scheduler": 90}}), Some("kubernetes-idle")),
             (json!({"idle": {"kube-scheduler": 90}, "etcd": {"alarms": ["NOSPACE"]}}), Some("etcd-full")),
             (json!({"certificates": {"a.crt": NOW + 31 * 86_400, "b.crt": NOW + 20 * 86_400}}), None),

@@ -1536,6 +1536,10 @@ rules! {
             "a workload in `kube-system` has lacked pods for 5 minutes, or a HelmChart has not installed for as long"
             | "nothing: Kubernetes starts them"
             | "`kubectl describe` or `kubectl logs`, as `muster health --all` advises";
+        PodStuckTerminating "pod-stuck-terminating" Either:
+            "a deleted pod is still on this machine 5 minutes after its grace period. A StatefulSet starts no replacement meanwhile"
+            | "nothing: the kubelet keeps trying"
+            | "check whether one of the pod's volumes hangs, such as an NFS share. If nothing frees it, reboot the machine";
         KubernetesIdle "kubernetes-idle" Either:
             "kube-scheduler or kube-controller-manager has stopped working"
             | "nothing"

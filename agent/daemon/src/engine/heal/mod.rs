@@ -90,6 +90,7 @@ impl RealWorld {
         vitals.certificates =
             self.k3s.certificates().iter().map(|cert| (relative_path(&cert.path), cert.ends)).collect();
         vitals.out_of_memory = self.health.k3s_deaths.status(now, &self.health.memory_shortage.get(now));
+        vitals.overdue_pod = muster_core::types::lock(&self.health.stuck_pods).find_longest_overdue();
         vitals.datastore = self.database.status(now);
         vitals
     }

@@ -11,6 +11,7 @@ pub(super) mod page;
 mod publisher;
 pub(super) mod reporter;
 pub mod status_endpoint;
+pub(super) mod stuck_pods;
 pub(super) mod vitals;
 
 /// The unit as this version installs it.
