@@ -114,3 +114,15 @@ fn an_old_failure_in_the_log_is_not_reported() {
         assert!(!machine.is_at_goal());
     }
 }
+
+#[test]
+fn a_manifest_that_was_never_applied_is_reported_although_the_log_has_no_reason() {
+    let mut machine = Machine::new(World { repeats: false, ..rejecting("its log has no reason") });
+    machine.with_story(|_, outside| outside.api.put(ADD_ON, json!({ "spec": {} })));
+    let mut seconds = 0;
+    machine.run_until("it is reported", |machine| {
+        seconds += TICK.as_secs();
+        machine.is_at_goal()
+    });
+    assert!((600..660).contains(&seconds), "{seconds}");
+}

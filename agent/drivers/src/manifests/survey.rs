@@ -9,7 +9,7 @@ use muster_k3s::Paths;
 use muster_k3s::manifests::{self, ManifestFile};
 use muster_kube::KubeReader;
 use muster_kube::manifests::ManifestState;
-use muster_policies::manifests::Rejection;
+use muster_policies::manifests::{PATIENCE, Rejection};
 use muster_sys::edge::clock;
 use muster_sys::edge::systemd::Init;
 
@@ -31,6 +31,9 @@ pub struct Survey {
     /// The newest failed round in k3s's log, empty if it had none. `None` while the log is not followed.
     last_round: Option<String>,
     streaks: BTreeMap<String, Streak>,
+    /// The files of which k3s has applied no content at all, and since when that is known. Another checksum alone
+    /// proves nothing, because all servers share the Addon, and the last one to apply its own file has written it.
+    never_applied: BTreeMap<String, Instant>,
 }
 
 impl Survey {
@@ -53,6 +56,13 @@ impl Survey {
         }
 
         let now = clock::now();
+        let lacks_checksum = |file: &&ManifestFile| {
+            add_ons.get(&file.add_on).and_then(|add_on| add_on.checksum.as_deref()).is_none_or(str::is_empty)
+        };
+        let with_time = |file: &ManifestFile| {
+            (file.name.clone(), self.never_applied.get(&file.name).copied().unwrap_or(now))
+        };
+        self.never_applied = files.iter().filter(lacks_checksum).map(with_time).collect();
         self.streaks.retain(|name, streak| {
             let is_unchanged =
                 files.iter().any(|file| file.name == *name && file.checksum == streak.checksum);
@@ -96,7 +106,15 @@ impl Survey {
             lasted: streak.latest_at - streak.first_at,
             pending_for: streak.pending_for,
         };
-        self.streaks.iter().map(describe).collect()
+        let describe_silence = |(name, since): (&String, &Instant)| Rejection {
+            name: name.clone(),
+            reason: "its log has no reason".to_owned(),
+            lasted: Duration::ZERO,
+            pending_for: clock::now() - *since,
+        };
+        let unexplained = self.never_applied.iter().filter(|(name, _)| !self.streaks.contains_key(*name));
+        let overdue = unexplained.map(describe_silence).filter(|rejection| rejection.pending_for >= PATIENCE);
+        self.streaks.iter().map(describe).chain(overdue).collect()
     }
 }
 
