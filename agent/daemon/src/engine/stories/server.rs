@@ -19,7 +19,7 @@ use tokio::runtime::Runtime;
 
 use super::host::{Condition, Host};
 use crate::engine::start::assemble;
-use crate::engine::testing::{Fault, Outside, Script, build_runtime, load_settings, place_of};
+use crate::engine::testing::{Fault, Hooks, Outside, Script, build_runtime, load_settings, place_of};
 use crate::engine::{DriverList, RealWorld};
 
 const MOST_TICKS: usize = 400;
@@ -47,7 +47,7 @@ impl Server {
     pub fn new() -> Self {
         assert!(seam::current().is_none(), "this thread has a machine already");
         let script = Arc::new(Script::new(Host::default(), FIRST_START));
-        seam::install(Some(script.clone()));
+        Script::<dyn Hooks>::install(script.clone());
         script.with_story(|host, outside| host.install(outside));
         Self { script, process: None, now: FIRST_START, last: None, label: String::new() }
     }
@@ -68,7 +68,7 @@ impl Server {
     }
 
     pub fn settings(&self) -> Settings {
-        load_settings(&self.script).settings
+        load_settings(&*self.script).settings
     }
 
     pub fn meets(&self, condition: Condition) -> bool {
@@ -148,10 +148,10 @@ impl Server {
 
     /// A start that fails is repeated, as the service does it.
     fn start(&self) -> Option<Process> {
-        let runtime = build_runtime(&self.script);
+        let runtime = build_runtime(self.script.clone());
         let assembled = runtime.block_on(async {
             self.script.set_clock(self.now);
-            let (loaded, list) = (load_settings(&self.script), DriverList::new(Features::default()));
+            let (loaded, list) = (load_settings(&*self.script), DriverList::new(Features::default()));
             assemble(&loaded, &Flags::default(), &list, place_of("node1", address(1))).await
         });
         let (real, _) = assembled.ok()?;

@@ -4,11 +4,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use muster_core::decide::Act;
 use muster_core::feature::{Feature, FeatureStep};
+use muster_core::footprint::Write;
 
-use super::machine::Machine;
+use super::hooks::Hooks;
 use super::process::{FAULT_TICKS, is_named};
 use super::script::{CAUSE, Fault, Target};
-use super::story::{Expected, Need, Story};
+use super::story::{Expected, Need, OwnFact, Story};
 use crate::engine::driver::Driver;
 
 const KERNELS_PART: [Need; 6] =
@@ -18,7 +19,18 @@ const MOST_REPEATS: usize = 4;
 /// For so many ticks a goal must last, and a failure must stay in the status.
 const STEADY_TICKS: usize = 3;
 
-type FeatureOf<S> = <<S as Story>::Driver as Driver>::Feature;
+type Machine = super::machine::Machine<dyn Hooks>;
+
+/// The stories of one driver, without their type.
+struct Stories {
+    count: usize,
+    start: fn(usize) -> Machine,
+    steps: &'static [Expected],
+    facts: &'static [OwnFact],
+    best_effort: &'static [&'static str],
+    feature: &'static str,
+    writes: &'static [Write],
+}
 
 /// One step of a story without faults.
 struct Moment<'a> {
@@ -41,12 +53,25 @@ impl Failures {
 }
 
 pub fn survives_every_fault<S: Story>() {
-    let mut unplayed = Vec::from_iter(S::STEPS);
+    type FeatureOf<S> = <<S as Story>::Driver as Driver>::Feature;
+    check_all(&Stories {
+        count: S::list().len(),
+        start: |story| Machine::without_type(S::list().remove(story)),
+        steps: S::STEPS,
+        facts: S::FACTS,
+        best_effort: S::BEST_EFFORT,
+        feature: FeatureOf::<S>::NAME,
+        writes: FeatureOf::<S>::WRITES,
+    });
+}
+
+fn check_all(stories: &Stories) {
+    let mut unplayed = Vec::from_iter(stories.steps);
     let mut failures = Failures::default();
     let mut has_effects = false;
 
-    for story in 0..S::list().len() {
-        let mut machine = begin::<S>(story);
+    for story in 0..stories.count {
+        let mut machine = begin(stories, story);
         assert!(!machine.is_at_goal(), "it begins at its goal");
         let ticks = reach_goal(&mut machine);
         let effects = machine.effects();
@@ -55,15 +80,15 @@ pub fn survives_every_fault<S: Story>() {
 
         for (tick, acts) in ticks.iter().enumerate() {
             for act in acts {
-                let Some(expected) = find_expected::<S>(act) else { continue };
+                let Some(expected) = find_expected(stories, act) else { continue };
                 unplayed.retain(|other| *other != expected);
                 // A step that comes in every tick differs only by its effects.
                 if tick == 0 || !ticks[tick - 1].contains(act) {
-                    check_step::<S>(&Moment { story, tick, expected, acts }, act, &mut failures);
+                    check_step(stories, &Moment { story, tick, expected, acts }, act, &mut failures);
                 }
             }
         }
-        check_effects::<S>(story, &effects, &mut failures);
+        check_effects(stories, story, &effects, &mut failures);
         has_effects |= !effects.is_empty();
     }
     assert!(unplayed.is_empty(), "no story has {unplayed:?}");
@@ -71,38 +96,38 @@ pub fn survives_every_fault<S: Story>() {
     assert_eq!(failures.0, 0, "some runs have failed");
 }
 
-fn check_step<S: Story>(moment: &Moment<'_>, act: &Act, failures: &mut Failures) {
+fn check_step(stories: &Stories, moment: &Moment<'_>, act: &Act, failures: &mut Failures) {
     for crash in [Fault::CrashBefore, Fault::CrashAfter] {
         let fault = crash(Target::Step(moment.expected.name));
-        failures.check(|| check_recovery(replay::<S>(moment.story, moment.tick, fault)));
+        failures.check(|| check_recovery(replay(stories, moment.story, moment.tick, fault)));
     }
-    failures.check(|| check_wait::<S>(moment, Fault::Pause, |step| step.runs_in_pause));
-    for need in S::FACTS.iter().map(|fact| Need::Own(fact.name)).chain(KERNELS_PART) {
-        failures.check(|| check_wait::<S>(moment, Fault::Lack(need), |step| !step.needs.contains(&need)));
+    failures.check(|| check_wait(stories, moment, Fault::Pause, |step| step.runs_in_pause));
+    for need in stories.facts.iter().map(|fact| Need::Own(fact.name)).chain(KERNELS_PART) {
+        failures.check(|| check_wait(stories, moment, Fault::Lack(need), |step| !step.needs.contains(&need)));
     }
 
     if let Act::Feature(step) = act {
-        failures.check(|| check_failed_step::<S>(moment, step));
-        let footprint = Vec::from_iter(FeatureOf::<S>::WRITES.iter().map(|write| format!("{write:?}")));
+        failures.check(|| check_failed_step(stories, moment, step));
+        let footprint = Vec::from_iter(stories.writes.iter().map(|write| format!("{write:?}")));
         for write in step.declare().writes {
             assert!(footprint.contains(&format!("{write:?}")), "{step:?}: WRITES lacks {write:?}");
         }
     }
 }
 
-fn check_effects<S: Story>(story: usize, effects: &[String], failures: &mut Failures) {
+fn check_effects(stories: &Stories, story: usize, effects: &[String], failures: &mut Failures) {
     for (place, call) in effects.iter().enumerate() {
         let earlier = effects[..place].iter().filter(|other| *other == call).count();
         if earlier >= MOST_REPEATS {
             continue;
         }
         let with = |fault: fn(Target) -> Fault| {
-            replay::<S>(story, 0, fault(Target::Effect { call: call.clone(), earlier }))
+            replay(stories, story, 0, fault(Target::Effect { call: call.clone(), earlier }))
         };
 
         failures.check(|| check_recovery(with(Fault::CrashBefore)));
         failures.check(|| check_recovery(with(Fault::CrashAfter)));
-        if S::BEST_EFFORT.iter().any(|start| format!("{call} #{}", earlier + 1).starts_with(start)) {
+        if stories.best_effort.iter().any(|start| format!("{call} #{}", earlier + 1).starts_with(start)) {
             failures.check(|| check_recovery(with(Fault::Fail)));
         } else {
             failures.check(|| check_failed_effect(with(Fault::Fail)));
@@ -110,27 +135,27 @@ fn check_effects<S: Story>(story: usize, effects: &[String], failures: &mut Fail
     }
 }
 
-fn is_own<S: Story>(act: &Act) -> bool {
-    matches!(act, Act::Feature(step) if step.feature == FeatureOf::<S>::NAME)
+fn is_own(stories: &Stories, act: &Act) -> bool {
+    matches!(act, Act::Feature(step) if step.feature == stories.feature)
 }
 
 /// `None` for routine steps of the core, and for those of other features.
-fn find_expected<S: Story>(act: &Act) -> Option<&'static Expected> {
-    if !is_own::<S>(act) && !matches!(act, Act::Restart { .. } | Act::Heal { .. }) {
+fn find_expected(stories: &Stories, act: &Act) -> Option<&'static Expected> {
+    if !is_own(stories, act) && !matches!(act, Act::Restart { .. } | Act::Heal { .. }) {
         return None;
     }
-    let expected = S::STEPS.iter().find(|step| is_named(act, step.name));
+    let expected = stories.steps.iter().find(|step| is_named(act, step.name));
     Some(expected.unwrap_or_else(|| panic!("STEPS lacks {act:?}")))
 }
 
-fn begin<S: Story>(story: usize) -> Machine<S> {
-    let mut machine = Machine::new(S::list().remove(story));
+fn begin(stories: &Stories, story: usize) -> Machine {
+    let mut machine = (stories.start)(story);
     machine.label = format!("story {story}");
     machine
 }
 
-fn replay<S: Story>(story: usize, ticks: usize, fault: Fault) -> Machine<S> {
-    let mut machine = begin(story);
+fn replay(stories: &Stories, story: usize, ticks: usize, fault: Fault) -> Machine {
+    let mut machine = begin(stories, story);
     for _ in 0..ticks {
         machine.tick();
     }
@@ -138,11 +163,7 @@ fn replay<S: Story>(story: usize, ticks: usize, fault: Fault) -> Machine<S> {
     machine
 }
 
-fn run_until_steady<S: Story>(
-    machine: &mut Machine<S>,
-    what: &str,
-    mut condition: impl FnMut(&Machine<S>) -> bool,
-) {
+fn run_until_steady(machine: &mut Machine, what: &str, mut condition: impl FnMut(&Machine) -> bool) {
     let mut lasted = 0;
     machine.run_until(what, |machine| {
         lasted = if condition(machine) { lasted + 1 } else { 0 };
@@ -151,7 +172,7 @@ fn run_until_steady<S: Story>(
 }
 
 /// Ends any fault. Returns the steps of each tick.
-fn reach_goal<S: Story>(machine: &mut Machine<S>) -> Vec<Vec<Act>> {
+fn reach_goal(machine: &mut Machine) -> Vec<Vec<Act>> {
     machine.set_fault(None);
     let mut ticks = Vec::new();
     run_until_steady(machine, "the goal is reached, and no failure is shown", |machine| {
@@ -161,31 +182,31 @@ fn reach_goal<S: Story>(machine: &mut Machine<S>) -> Vec<Vec<Act>> {
     ticks
 }
 
-fn await_strike<S: Story>(machine: &mut Machine<S>, what: &str) {
+fn await_strike(machine: &mut Machine, what: &str) {
     let before = machine.script.faults().strikes;
     machine.run_until(what, |machine| machine.script.faults().strikes > before);
 }
 
-fn check_recovery<S: Story>(mut machine: Machine<S>) {
+fn check_recovery(mut machine: Machine) {
     await_strike(&mut machine, "the fault strikes");
     reach_goal(&mut machine);
 }
 
-fn check_failed_effect<S: Story>(mut machine: Machine<S>) {
+fn check_failed_effect(mut machine: Machine) {
     await_strike(&mut machine, "the fault strikes");
     run_until_steady(&mut machine, "the status shows the failure", |machine| machine.shows(CAUSE));
     await_strike(&mut machine, "it is tried again");
     reach_goal(&mut machine);
 }
 
-fn check_wait<S: Story>(moment: &Moment<'_>, fault: Fault, may_run: impl Fn(&Expected) -> bool) {
+fn check_wait(stories: &Stories, moment: &Moment<'_>, fault: Fault, may_run: impl Fn(&Expected) -> bool) {
     let name = moment.expected.name;
-    let mut machine = replay::<S>(moment.story, moment.tick, fault);
+    let mut machine = replay(stories, moment.story, moment.tick, fault);
     let mut has_run = false;
     for _ in 0..FAULT_TICKS {
         machine.tick();
         has_run |= machine.has_tried(name);
-        for step in machine.tried.iter().filter_map(find_expected::<S>) {
+        for step in machine.tried.iter().filter_map(|act| find_expected(stories, act)) {
             assert!(may_run(step), "{} did not wait", step.name);
         }
     }
@@ -193,12 +214,13 @@ fn check_wait<S: Story>(moment: &Moment<'_>, fault: Fault, may_run: impl Fn(&Exp
     reach_goal(&mut machine);
 }
 
-fn check_failed_step<S: Story>(moment: &Moment<'_>, step: &FeatureStep) {
-    let mut machine = replay::<S>(moment.story, moment.tick, Fault::Fail(Target::Step(moment.expected.name)));
+fn check_failed_step(stories: &Stories, moment: &Moment<'_>, step: &FeatureStep) {
+    let mut machine =
+        replay(stories, moment.story, moment.tick, Fault::Fail(Target::Step(moment.expected.name)));
     let reasons = machine.tick().plan.why;
     let is_reported = reasons.iter().any(|why| why.rule == step.declare().failure && why.detail == CAUSE);
     assert!(is_reported, "not reported: {reasons:?}");
-    for other in moment.acts.iter().filter(|act| !is_own::<S>(act)) {
+    for other in moment.acts.iter().filter(|act| !is_own(stories, act)) {
         assert!(machine.tried.contains(other), "it has stopped {other:?}");
     }
 

@@ -1,10 +1,11 @@
 //! One machine in virtual time, whose Muster starts again after each crash.
 
 use std::net::IpAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use muster_config::Flags;
-use muster_core::control_loop::{self, World};
+use muster_core::control_loop::World;
 use muster_core::decide::testing::{healer, record, settings};
 use muster_core::decide::{Act, Observed, Report};
 use muster_core::feature::Features;
@@ -18,8 +19,9 @@ use muster_sys::edge::systemd::Systemd;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
+use super::hooks::Hooks;
 use super::outside::Outside;
-use super::process::{Process, TICK, is_named, load_settings};
+use super::process::{Process, is_named, load_settings};
 use super::script::{Fault, Script};
 use super::story::Story;
 use crate::engine::start::{MachineSetup, assemble};
@@ -29,19 +31,20 @@ use crate::engine::{DriverList, RealWorld};
 const MOST_TICKS: usize = 240;
 
 /// A thread can have one at a time.
-pub struct Machine<S: Story> {
+pub struct Machine<S: ?Sized> {
     /// The steps of the last tick that have passed their guards.
     pub tried: Vec<Act>,
     /// Names the run after a failed assertion.
     pub(super) label: String,
     pub(super) script: Arc<Script<S>>,
-    process: Process<S>,
+    /// The same script, without the type of its story.
+    hooks: Arc<Script<dyn Hooks>>,
+    process: Process,
     runtime: Runtime,
 }
 
-pub fn build_runtime<S: Story>(script: &Arc<Script<S>>) -> Runtime {
-    let script = Arc::clone(script);
-    let install = move || seam::install(Some(script.clone()));
+pub fn build_runtime(script: Arc<Script<dyn Hooks>>) -> Runtime {
+    let install = move || script.clone().install();
     let test = std::thread::current().name().unwrap_or_default().to_owned();
     // It has no driver for sockets, so a task that gets past the seam cannot use one.
     Builder::new_current_thread()
@@ -71,32 +74,68 @@ pub(in crate::engine) fn place_of(name: &str, address: IpAddr) -> MachineSetup {
     }
 }
 
+fn start_engine(runtime: &Runtime, script: &Script<dyn Hooks>, scene: &Observed) -> RealWorld {
+    runtime.block_on(async {
+        script.set_clock(scene.now);
+        let place = place_of(&scene.node.name, scene.node.address);
+        let list = DriverList::new(Features::default());
+        let (mut real, _) = assemble(&load_settings(script), &Flags::default(), &list, place).await.unwrap();
+        real.peers.view = watch::channel(Arc::clone(&scene.peers)).1;
+        real
+    })
+}
+
+/// Hides the future's type, because tokio's scheduler would be compiled again for each test.
+fn block_on<T>(runtime: &Runtime, work: impl Future<Output = T>) -> T {
+    let mut result = None;
+    let boxed: Pin<Box<dyn Future<Output = ()>>> = Box::pin(async { result = Some(work.await) });
+    runtime.block_on(boxed);
+    result.unwrap()
+}
+
 impl<S: Story> Machine<S> {
     pub fn new(story: S) -> Self {
+        Self::start(story, |script| script)
+    }
+}
+
+impl Machine<dyn Hooks> {
+    pub(super) fn without_type(story: impl Story) -> Self {
+        Self::start(story, |script| script)
+    }
+}
+
+impl<S: Hooks + ?Sized> Machine<S> {
+    fn start<T: Story>(story: T, keep: fn(Arc<Script<T>>) -> Arc<Script<S>>) -> Self {
         assert!(seam::current().is_none(), "this thread has a machine already");
         let (mut scene, _) = healer(&settings(&[]));
         let script = Arc::new(Script::new(story, scene.now));
-        seam::install(Some(script.clone()));
+        Script::<dyn Hooks>::install(script.clone());
         script.with_story(|story, outside| story.prepare(outside, record(&mut scene)));
 
-        let runtime = build_runtime(&script);
-        let process = runtime.block_on(Process::start(&script, scene));
-        Self { tried: Vec::new(), label: String::new(), script, process, runtime }
+        let runtime = build_runtime(script.clone());
+        let process = Process::start(&runtime, script.clone(), scene);
+        Self {
+            tried: Vec::new(),
+            label: String::new(),
+            hooks: script.clone(),
+            script: keep(script),
+            process,
+            runtime,
+        }
     }
 
     pub fn tick(&mut self) -> Report {
-        let settings = self.process.settings.clone();
-        let report = self.runtime.block_on(control_loop::tick(&mut self.process, &settings));
-        self.runtime.block_on(self.process.wait(TICK));
+        let report = self.process.tick(&self.runtime);
         self.tried = std::mem::take(&mut self.process.tried);
         assert!(self.with_story(|story, outside| story.is_safe(outside)), "unsafe after {:?}", self.tried);
 
         let has_crashed = self.script.faults().has_crashed;
         if has_crashed || self.process.is_outdated() {
             // Every task ends with its runtime.
-            self.runtime = build_runtime(&self.script);
+            self.runtime = build_runtime(self.hooks.clone());
             self.script.faults().has_crashed = false;
-            self.process = self.runtime.block_on(Process::start(&self.script, self.process.scene.clone()));
+            self.process = Process::start(&self.runtime, self.hooks.clone(), self.process.scene.clone());
         }
         report
     }
@@ -119,22 +158,16 @@ impl<S: Story> Machine<S> {
         let http = Http::new();
         let paths = self.with_story(|_, outside| outside.paths.clone());
         let api = KubeApi::local(&http, K3sRole::Server, &paths, ([127, 0, 0, 1], 6443).into());
-        self.runtime.block_on(work(api.yes().unwrap()))
+        block_on(&self.runtime, work(api.yes().unwrap()))
     }
 
     /// Runs code of the real engine on this machine, next to the scene's peers. It has no feature.
     pub fn call_engine<T>(&self, work: impl AsyncFnOnce(&mut RealWorld, &Observed) -> T) -> T {
         let scene = &self.process.scene;
-        let place = place_of(&scene.node.name, scene.node.address);
-
         // Its tasks hold the ledger until their runtime ends.
-        build_runtime(&self.script).block_on(async {
-            self.script.set_clock(scene.now);
-            let (loaded, list) = (load_settings(&self.script), DriverList::new(Features::default()));
-            let (mut real, _) = assemble(&loaded, &Flags::default(), &list, place).await.unwrap();
-            real.peers.view = watch::channel(Arc::clone(&scene.peers)).1;
-            work(&mut real, scene).await
-        })
+        let runtime = build_runtime(self.hooks.clone());
+        let mut real = start_engine(&runtime, &self.hooks, scene);
+        block_on(&runtime, async move { work(&mut real, scene).await })
     }
 
     /// The facts that the next tick or call begins with.
@@ -170,11 +203,11 @@ impl<S: Story> Machine<S> {
     }
 }
 
-impl<S: Story> Drop for Machine<S> {
+impl<S: ?Sized> Drop for Machine<S> {
     fn drop(&mut self) {
         seam::install(None);
         if std::thread::panicking() {
-            let effects = self.effects();
+            let effects = &self.script.faults().effects;
             eprintln!("{}\nlast effects: {:?}", self.label, &effects[effects.len().saturating_sub(12)..]);
         }
     }

@@ -6,6 +6,7 @@ mod api;
 mod bystander;
 mod checks;
 mod engine;
+mod hooks;
 mod idle;
 mod machine;
 mod outside;
@@ -17,6 +18,8 @@ pub use api::{Api, BINDINGS, POLICIES, Request, relay, reply};
 pub use bystander::Bystander;
 pub use checks::survives_every_fault;
 pub use engine::{build_ca, build_database, build_rotated_cas, is_woken, put_file, with_engine};
+#[cfg(test)]
+pub(super) use hooks::Hooks;
 pub use idle::Idle;
 pub use machine::Machine;
 #[cfg(test)]

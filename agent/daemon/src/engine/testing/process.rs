@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use muster_config::{Env, Flags, Loaded};
 use muster_core::config::Settings;
-use muster_core::control_loop::{OwnFacts, World};
+use muster_core::control_loop::{self, OwnFacts, World};
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::change::RestartSeen;
 use muster_core::decide::guard::{GuardFacts, Question, Quorum};
@@ -24,14 +24,15 @@ use muster_gossip::{Gossip, GossipConfig, Mailbox, MemoryNetwork};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::systemd::Systemd;
+use tokio::runtime::Runtime;
 use tokio::sync::{Notify, watch};
 
-use super::bystander::Bystander;
+use super::hooks::Hooks;
 use super::script::{CAUSE, Fault, Script, Target};
-use super::story::{Need, Story};
+use super::story::{Need, OwnFact};
 use crate::engine::context::Context;
-use crate::engine::driver::{Driver, Launch, Tick};
-use crate::engine::drivers::{DriverList, Drivers};
+use crate::engine::driver::{Launch, Tick};
+use crate::engine::drivers::Drivers;
 use crate::engine::health::Health;
 use crate::engine::host::Host;
 use crate::engine::k3s::K3s;
@@ -48,14 +49,14 @@ pub fn is_named(act: &Act, name: &str) -> bool {
     format!("{act:?}").contains(name)
 }
 
-pub(super) struct Process<S> {
+pub(super) struct Process {
     pub settings: Settings,
     /// The ledger, and the facts that no story has changed.
     pub scene: Observed,
     /// The steps that have passed their guards.
     pub tried: Vec<Act>,
     pub status: Option<Status>,
-    script: Arc<Script<S>>,
+    script: Arc<Script<dyn Hooks>>,
     memory: Memory,
     restarted: Option<Instant>,
     published: Option<Claim>,
@@ -72,8 +73,20 @@ pub(super) struct Process<S> {
     host: Host,
 }
 
-impl<S: Story> Process<S> {
-    pub async fn start(script: &Arc<Script<S>>, scene: Observed) -> Self {
+impl Process {
+    pub fn start(runtime: &Runtime, script: Arc<Script<dyn Hooks>>, scene: Observed) -> Self {
+        runtime.block_on(Self::assemble(&script, scene))
+    }
+
+    /// Runs the loop once, and lets the time pass until the next tick.
+    pub fn tick(&mut self, runtime: &Runtime) -> Report {
+        let settings = self.settings.clone();
+        let report = runtime.block_on(control_loop::tick(self, &settings));
+        runtime.block_on(self.wait(TICK));
+        report
+    }
+
+    async fn assemble(script: &Arc<Script<dyn Hooks>>, scene: Observed) -> Self {
         script.set_clock(scene.now);
         let flags = Flags::default();
         let loaded = load_settings(script);
@@ -111,8 +124,7 @@ impl<S: Story> Process<S> {
             view,
         };
 
-        let features = Features::default().with::<<S::Driver as Driver>::Feature>().with::<Bystander>();
-        let list = DriverList::new(features).with::<S::Driver>().with::<Bystander>();
+        let list = script.with_story(|story, _| story.list_drivers());
         let launch = Launch { loaded: &loaded, env: Env::of(&[]), flags: &flags, signer: signer(1).into() };
         let (drivers, context) = process.split_off_drivers();
         *drivers = Drivers::start(&list, &context, &launch).await;
@@ -187,7 +199,7 @@ impl<S: Story> Process<S> {
     }
 }
 
-pub fn load_settings<S: Story>(script: &Script<S>) -> Loaded {
+pub fn load_settings(script: &Script<dyn Hooks>) -> Loaded {
     script.with_story(|story, outside| {
         let paths = &outside.paths;
         let mut loaded = muster_k3s::settings::load(&paths.root, &Env::of(&[]), &Flags::default()).unwrap();
@@ -218,18 +230,18 @@ async fn open_mailbox(settings: &Settings) -> Mailbox {
     Gossip::start(config).await.unwrap().mailbox()
 }
 
-fn make_unknown<S: Story>(need: Need, readings: &mut Readings) {
+fn make_unknown(need: Need, facts: &[OwnFact], readings: &mut Readings) {
     match need {
         Need::Members => readings.k3s.members = Known::unknown("the members", CAUSE),
         Need::Nodes => readings.heal.survey.nodes = Known::unknown("the Nodes", CAUSE),
         Need::Lease => readings.heal.survey.lease = Known::unknown("the Lease", CAUSE),
         Need::Turn => readings.heal.survey.turn = Known::unknown("the turn", CAUSE),
-        Need::Own(name) => (S::FACTS.iter().find(|fact| fact.name == name).unwrap().make_unknown)(readings),
+        Need::Own(name) => (facts.iter().find(|fact| fact.name == name).unwrap().make_unknown)(readings),
         Need::Answers | Need::Configuration => {}
     }
 }
 
-impl<S: Story> World for Process<S> {
+impl World for Process {
     async fn observe(&mut self) -> Observed {
         let mut readings = self.read_kernel();
         let own_node = self.script.with_story(|story, outside| {
@@ -249,7 +261,9 @@ impl<S: Story> World for Process<S> {
         let (drivers, context) = self.split_off_drivers();
         readings.features = drivers.read(tick, context).await;
         match self.fault() {
-            Some(Fault::Lack(need)) => make_unknown::<S>(need, &mut readings),
+            Some(Fault::Lack(need)) => {
+                make_unknown(need, self.script.with_story(|story, _| story.list_facts()), &mut readings);
+            }
             Some(Fault::Pause) => {
                 let cluster = certificate(2).cluster_id.clone();
                 readings.heal.requests.pause =

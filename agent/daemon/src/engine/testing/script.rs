@@ -3,15 +3,16 @@
 use std::cell::Cell;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use muster_core::types::Instant;
-use muster_sys::edge::seam::Seam;
+use muster_sys::edge::seam::{self, Seam};
 
 use super::api::Request;
+use super::hooks::Hooks;
 use super::outside::Outside;
-use super::story::{Need, Story};
+use super::story::Need;
 
 pub const CAUSE: &str = "broken by the test";
 /// The wall clock at the machine's boot: 2026-12-19, 21:00.
@@ -66,25 +67,20 @@ thread_local! {
     static IS_IN_STORY: Cell<bool> = const { Cell::new(false) };
 }
 
-pub struct Script<S> {
+struct Stage<S: ?Sized> {
+    outside: Outside,
+    story: S,
+}
+
+pub struct Script<S: ?Sized> {
     root: PathBuf,
-    world: Mutex<(S, Outside)>,
     faults: Mutex<Faults>,
     /// A moment by the clock of the runtime, and as the time since boot.
     origin: Mutex<(tokio::time::Instant, Instant)>,
+    stage: Mutex<Stage<S>>,
 }
 
-impl<S: Story> Script<S> {
-    pub fn new(story: S, now: Instant) -> Self {
-        let outside = Outside::new();
-        Self {
-            root: outside.paths.root.clone(),
-            world: Mutex::new((story, outside)),
-            faults: Mutex::default(),
-            origin: Mutex::new((tokio::time::Instant::now(), now)),
-        }
-    }
-
+impl<S: ?Sized> Script<S> {
     /// Must be called within the runtime.
     pub fn set_clock(&self, now: Instant) {
         *self.origin.lock().unwrap() = (tokio::time::Instant::now(), now);
@@ -96,17 +92,36 @@ impl<S: Story> Script<S> {
 
     /// A task swallows a panic. It still fails the test, because it poisons this lock.
     pub fn with_story<T>(&self, work: impl FnOnce(&mut S, &mut Outside) -> T) -> T {
-        let (story, outside) = &mut *self.world.lock().expect("the story has failed in a task");
+        let Stage { story, outside } = &mut *self.stage.lock().expect("the story has failed in a task");
         IS_IN_STORY.set(true);
         let result = work(story, outside);
         IS_IN_STORY.set(false);
         result
     }
+}
+
+impl<S> Script<S> {
+    pub fn new(story: S, now: Instant) -> Self {
+        let outside = Outside::new();
+        Self {
+            root: outside.paths.root.clone(),
+            faults: Mutex::default(),
+            origin: Mutex::new((tokio::time::Instant::now(), now)),
+            stage: Mutex::new(Stage { outside, story }),
+        }
+    }
+}
+
+impl Script<dyn Hooks> {
+    /// Makes it answer the calls of this thread.
+    pub fn install(self: Arc<Self>) {
+        seam::install(Some(Arc::new(Installed(self))));
+    }
 
     fn admit(&self, call: &str) -> io::Result<()> {
         let name = hide_random_names(&call.replace(&format!("{}/", self.root.display()), ""));
         let is_query = name.starts_with("run systemctl show") || name.ends_with(" --version");
-        if is_query || !S::is_effect(&name) {
+        if is_query || !self.with_story(|story, _| story.is_effect(&name)) {
             return Ok(());
         }
         self.with_story(|story, outside| assert!(story.is_safe(outside), "unsafe before {name}"));
@@ -131,9 +146,11 @@ fn hide_random_names(call: &str) -> String {
     Vec::from_iter(call.split('/').map(|name| if is_random(name) { "*" } else { name })).join("/")
 }
 
-impl<S: Story> Seam for Script<S> {
+struct Installed(Arc<Script<dyn Hooks>>);
+
+impl Seam for Installed {
     fn since_boot(&self) -> Duration {
-        let (set_at, set_to) = *self.origin.lock().unwrap();
+        let (set_at, set_to) = *self.0.origin.lock().unwrap();
         match tokio::runtime::Handle::try_current() {
             Ok(_) => set_to.since_origin() + set_at.elapsed(),
             Err(_) => set_to.since_origin(),
@@ -145,37 +162,40 @@ impl<S: Story> Seam for Script<S> {
     }
 
     fn root(&self) -> PathBuf {
-        self.root.clone()
+        self.0.root.clone()
     }
 
     fn admit_change(&self, verb: &str, path: &Path) -> io::Result<()> {
         if IS_IN_STORY.get() {
             return Ok(());
         }
-        self.with_story(|_, _| assert!(path.starts_with(&self.root), "{path:?} is outside the test's root"));
+        self.0.with_story(|_, _| {
+            assert!(path.starts_with(&self.0.root), "{path:?} is outside the test's root")
+        });
         if verb == "remove" && path.symlink_metadata().is_err() {
             return Ok(());
         }
-        self.admit(&format!("{verb} {}", path.display()))
+        self.0.admit(&format!("{verb} {}", path.display()))
     }
 
     fn run_command(&self, line: &str) -> io::Result<String> {
-        self.admit(&format!("run {line}"))?;
-        self.with_story(|story, outside| story.run_command(outside, line))
+        self.0.admit(&format!("run {line}"))?;
+        self.0
+            .with_story(|story, outside| story.run_command(outside, line))
             .ok_or(io::ErrorKind::NotFound.into())
     }
 
     fn answer(&self, request: &Request) -> io::Result<hyper::Response<Vec<u8>>> {
-        self.admit(&format!("{} {}", request.method(), request.uri().path()))?;
+        self.0.admit(&format!("{} {}", request.method(), request.uri().path()))?;
         let target = request.uri().path_and_query().map_or("", |target| target.as_str());
         // A watch is one request, but the seam is asked for it again and again.
         if !target.contains("watch=true") {
-            self.with_story(|_, outside| outside.requests.push(format!("{} {target}", request.method())));
+            self.0.with_story(|_, outside| outside.requests.push(format!("{} {target}", request.method())));
         }
-        if !self.with_story(|story, _| story.is_listening(request)) {
+        if !self.0.with_story(|story, _| story.is_listening(request)) {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
-        let answer = self.with_story(|story, outside| match story.answer(outside, request) {
+        let answer = self.0.with_story(|story, outside| match story.answer(outside, request) {
             Some(response) => Ok(response),
             None if request.uri().port_u16() == Some(6443) => Ok(outside.api.answer(request)),
             None => Err(io::ErrorKind::ConnectionRefused),
