@@ -1,7 +1,6 @@
 //! Reads which nodes kured and system-upgrade-controller are working on.
 
 use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
 use muster_core::feature::OutsideRestart;
 use muster_kube::prelude::*;
@@ -34,8 +33,8 @@ pub async fn list_outside_restarts(
 
     // A lock outlives its Node, and operators stop kured with a lock for the node `manual`. The names are anybody's
     // text, so they must not become part of a request.
-    let nodes = api.list(&Collection::<Node>::all().read_as::<PartialObjectMeta>(), &all).await?;
-    named.retain(|restart| nodes.iter().any(|node| node.metadata.name() == restart.node));
+    let nodes = api.watched_nodes_as_written().await?;
+    named.retain(|restart| nodes.iter().any(|node| node.name == restart.node));
     Ok(named)
 }
 
