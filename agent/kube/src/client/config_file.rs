@@ -152,10 +152,21 @@ fn trim_token(user: &mut AuthInfo) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// `kube` would connect to a SOCKS proxy without the login, and the proxy's refusal would not say why.
+fn parse_proxy(text: &str, source: &str) -> anyhow::Result<Uri> {
+    let url: Uri = text.parse().with_context(|| format!("{source} is no valid URL"))?;
+    let has_login = url.authority().is_some_and(|authority| authority.as_str().contains('@'));
+    ensure!(
+        !has_login || url.scheme_str() != Some("socks5"),
+        "{source} has a login, which socks5 cannot use here"
+    );
+    Ok(url)
+}
+
 /// The cluster's `proxy-url`. Otherwise `HTTPS_PROXY`, unless the server is on loopback or in `NO_PROXY`.
 fn choose_proxy(cluster: &Cluster, server: &Uri, env: &Env) -> anyhow::Result<Option<Uri>> {
     if let Some(url) = cluster.proxy_url.as_deref().filter(|url| !url.is_empty()) {
-        return Ok(Some(url.parse().context("its proxy-url is no valid URL")?));
+        return Ok(Some(parse_proxy(url, "its proxy-url")?));
     }
     let Some(proxy) = env.https_proxy.as_ref().map(Secret::expose) else { return Ok(None) };
     let server_text = server.to_string();
@@ -167,7 +178,7 @@ fn choose_proxy(cluster: &Cluster, server: &Uri, env: &Env) -> anyhow::Result<Op
     }
 
     let url = if proxy.contains("://") { proxy.to_owned() } else { format!("http://{proxy}") };
-    Ok(Some(url.parse().context("HTTPS_PROXY is no valid URL")?))
+    Ok(Some(parse_proxy(&url, "HTTPS_PROXY")?))
 }
 
 #[cfg(test)]

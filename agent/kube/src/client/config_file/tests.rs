@@ -274,3 +274,11 @@ async fn an_error_names_its_cause_and_no_secret() {
         assert!(error.contains(cause) && !error.contains("canary"), "{error}");
     }
 }
+
+#[test]
+fn a_login_for_a_socks_proxy_is_refused_without_being_quoted() {
+    let refusal = parse_proxy("socks5://me:secret@proxy:1080", "its proxy-url").unwrap_err().to_string();
+    assert_eq!(refusal, "its proxy-url has a login, which socks5 cannot use here");
+    assert!(parse_proxy("socks5://proxy:1080", "").is_ok());
+    assert!(parse_proxy("http://me:secret@proxy:3128", "").is_ok());
+}
