@@ -37,7 +37,7 @@ pub fn random<const N: usize>() -> std::io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// `tokio::spawn` with a boxed future. This keeps the binary small, because tokio's task code is otherwise compiled
+/// `tokio::spawn` with a boxed future. This saves time in each build, because tokio's task code is otherwise compiled
 /// again for each type of future.
 pub fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::spawn(Box::pin(work) as Pin<Box<dyn Future<Output = T> + Send>>)

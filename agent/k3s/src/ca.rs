@@ -97,6 +97,7 @@ struct Block<'a> {
     der: Vec<u8>,
 }
 
+/// Splits the text by hand, because a parser does not return a block's exact bytes.
 fn blocks(pem: &[u8]) -> Vec<Block<'_>> {
     const BEGIN: &[u8] = b"-----BEGIN CERTIFICATE-----";
     let begins: Vec<usize> = (0..pem.len()).filter(|at| pem[*at..].starts_with(BEGIN)).collect();

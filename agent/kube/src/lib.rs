@@ -5,7 +5,8 @@
 //! - A [`KubeReader`] cannot write.
 //! - Every request has a timeout, and is sent once.
 //!
-//! It knows no feature. Their requests are in `muster-requests`.
+//! It also has the requests that the daemon or the commands share with a feature. Those that only a driver makes are
+//! in `muster-requests`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
 

@@ -90,7 +90,7 @@ fn write_vitals(page: &mut MetricsText, vitals: &StatusVitals) {
         page.gauge_if_known("muster_etcd_size_bytes", "The database of etcd on the disk.", etcd.bytes);
         page.gauge_if_known("muster_etcd_in_use_bytes", "The part of it that holds data.", etcd.in_use_bytes);
         page.gauge_if_known("muster_etcd_quota_bytes", "What it may grow to.", etcd.quota_bytes);
-        let help = "In what time 99 of 100 writes of the last minutes were on the disk.";
+        let help = "The 99th percentile of the time that etcd's disk writes took in the last minutes.";
         page.gauge_if_known("muster_etcd_write_p99_seconds", help, etcd.write_p99_seconds);
         if !etcd.alarms.is_empty() {
             let alarms = etcd.alarms.iter().map(|alarm| (alarm, 1));

@@ -1,5 +1,5 @@
 //! The floating address: the real election, on a managed switch that delivers at once and loses the frames of a cut.
-//! Mirrors `features/address/candidate.rs` and `link.rs`.
+//! Mirrors `agent/drivers/src/address/candidate.rs` and `link.rs`.
 
 use std::time::Duration;
 

@@ -19,7 +19,7 @@
 //! | check of new settings | `settings_check.rs` | on a new spare with an external database, or with settings that no server has | once; 15 s while it fails or has no result | |
 //! | search for backups | `store_search.rs` | with a store, while no cluster serves | 20 s | 60 s |
 //!
-//! The probes of the drivers, in `features/`:
+//! The probes of the drivers, in `agent/drivers`:
 //!
 //! | probe | in | runs | interval | maximum age |
 //! |---|---|---|---|---|
@@ -46,12 +46,12 @@
 //! | the pods' addresses | `stranded_pods.rs` | while k3s is Ready | 10 s | |
 //! | `healing.wait-for` | `wait_for.rs` | on a server that serves, with that setting | 5 s | 20 s |
 //!
-//! The engine's jobs: preparing the host (`host/mod.rs`), a drain (`heal/survey.rs`), a check of the local k3s
+//! The engine's jobs: preparing the host (`host/mod.rs`), a drain (`heal/survey/drains.rs`), a check of the local k3s
 //! (`trial.rs`), a reset of etcd (`recover.rs`), an Event (`report/events.rs`), a report to the monitor
 //! (`report/monitor.rs`), asking the cloud's other machines (`neighbours.rs`), and fetching k3s (`k3s/fetch.rs`).
 //! The jobs of the features' steps are in `jobs.rs`.
 //!
-//! Tasks with their own timing: the floating address and its proxies (`features/address/`), gossip, discovery, the
+//! Tasks with their own timing: the floating address and its proxies (the driver `address`), gossip, discovery, the
 //! HTTP listeners (`listen.rs`, `report/metrics.rs`), and measuring discarded data (`report/reporter.rs`).
 
 use std::sync::{Arc, Mutex};
