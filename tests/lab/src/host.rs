@@ -257,8 +257,8 @@ impl Host {
         command.args(["--", "systemd-nspawn"]);
         command.args(["--quiet", "--register=no", "--keep-unit", "--capability=all", "--resolv-conf=off"]);
         command.args(["--link-journal=no", "--timezone=off", "--boot"]);
-        // On cgroup v2, runc and systemd restrict devices with BPF programs.
-        command.arg("--system-call-filter=bpf");
+        // On cgroup v2, runc and systemd restrict devices with BPF programs. Cilium also reads its programs' events.
+        command.arg("--system-call-filter=bpf perf_event_open");
         command.arg("-D").arg(self.root()).arg("-M").arg(paths::cgroup(&self.lab, self.index));
         command.arg(format!("--hostname={}", self.hostname()));
         command.arg(format!("--network-namespace-path={}", self.net().host_path(self.index).display()));

@@ -91,10 +91,8 @@ impl LifeArgs {
         }
         let seed = self.seed.unwrap_or_else(|| rand::random::<u32>().into());
         let upgrade = binaries.next.as_ref().map_or("none, without --next-k3s", |next| &next.version);
-        tell(&format!(
-            "{} minutes on k3s {}, --seed {seed}; upgrade: {upgrade}",
-            self.minutes, binaries.version
-        ));
+        let length = if self.boot_only { "a boot".to_owned() } else { format!("{} minutes", self.minutes) };
+        tell(&format!("{length} on k3s {}, --seed {seed}; upgrade: {upgrade}", binaries.version));
         let kinds = if self.only.is_empty() && stack.is_some() { &STACK_STEPS[..] } else { &self.only[..] };
         let schedule =
             Schedule::new(seed, kinds, can_upgrade).with_machines(self.machines.unwrap_or(FIRST_MACHINES));

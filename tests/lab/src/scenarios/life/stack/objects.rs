@@ -28,13 +28,16 @@ pub(super) fn point_at_lab(object: &mut Value) -> Option<String> {
     Some(archive)
 }
 
-/// One machine has room for only one instance of the database.
+/// One machine has room for only one instance of the database, and of Cilium's operator.
 pub(super) fn fit_to_machines(object: &mut Value, machines: u8) {
     if machines == 1 && is_database(object) {
         json_patch::merge(
             object,
             &json!({ "spec": { "instances": 1, "postgresql": { "synchronous": null } } }),
         );
+    }
+    if machines == 1 && object["spec"]["chart"].as_str().is_some_and(|chart| chart.contains("cilium")) {
+        json_patch::merge(object, &json!({ "spec": { "set": { "operator.replicas": 1 } } }));
     }
 }
 
