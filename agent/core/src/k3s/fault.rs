@@ -54,8 +54,8 @@ impl K3sFault {
             ),
             Self::NoNetworkPlugin => (
                 "k3s runs, and its CNI plugin is missing: k3s.flannel-backend is \"none\"".to_owned(),
-                "install your CNI plugin now, such as Cilium or Calico: kubectl works on every server. The \
-                 rest happens by itself",
+                "kubectl works on every server. If a manifest installs the plugin, watch its pods: kubectl get \
+                 pods -A. Otherwise install one now, such as Cilium or Calico",
             ),
         };
         Why::new(self.rule(), detail, next)

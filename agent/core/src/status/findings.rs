@@ -141,14 +141,15 @@ fn who_fixes(why: &Why) -> FixedBy {
 /// Who fixes the reason that keeps this machine from serving.
 fn who_unblocks(status: &Status, why: &Why) -> FixedBy {
     let has_no_server = status.phase == Phase::Degraded && why.has_any_rule(&[Rule::NoServerLive]);
-    let is_stuck = matches!(status.phase, Phase::Joining | Phase::Degraded)
+    // Also on the first server, a manifest may be about to install the network plugin.
+    let is_stuck = (matches!(status.phase, Phase::Joining | Phase::Degraded)
+        || why.rule == Rule::NetworkPluginMissing)
         && status.since_seconds >= ADVICE_DEADLINE.as_secs_f64();
     let might_resolve_itself = ResolvedBy::of(&why.rule) == ResolvedBy::Either;
     let needs_operator = status.phase == Phase::Parked
         || has_no_server
         || (is_stuck && might_resolve_itself)
-        || needs_person(&why.rule)
-        || why.rule == Rule::NetworkPluginMissing;
+        || needs_person(&why.rule);
     if needs_operator { FixedBy::You } else { FixedBy::Muster }
 }
 

@@ -455,3 +455,14 @@ fn a_rule_weighs_the_same_wherever_the_status_has_it() {
         assert!(alerts[0] || rule.resolved_by() != ResolvedBy::Person, "{rule} lasts until a person acts");
     }
 }
+
+#[test]
+fn a_network_plugin_gets_ten_minutes_to_install_before_an_operator_is_asked() {
+    for phase in [Phase::Founding, Phase::Joining] {
+        let fixed_by = |since_seconds| {
+            let why = Why::new(Rule::NetworkPluginMissing, "", "");
+            who_unblocks(&Status { phase, since_seconds, ..well() }, &why)
+        };
+        assert_eq!((fixed_by(599.0), fixed_by(600.0)), (FixedBy::Muster, FixedBy::You), "{phase}");
+    }
+}

@@ -691,8 +691,8 @@ rules! {
             | "if it lasts: `journalctl -u k3s`, on an agent `-u k3s-agent`";
         NetworkPluginMissing "network-plugin-missing" Either:
             "k3s runs with `k3s.flannel-backend = \"none\"`, and no other CNI plugin is installed yet"
-            | "waits for it"
-            | "install your CNI plugin now; `kubectl` works on the servers";
+            | "waits for it, and asks for you after 10 minutes"
+            | "if a manifest installs the plugin, look at its pods; otherwise install one. `kubectl` works on the servers";
         Joined "joined" Muster:
             "this machine has joined, and is healthy"
             | "keeps the machine healthy"
