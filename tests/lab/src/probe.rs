@@ -101,11 +101,20 @@ pub fn nodes_by_api(host: &Host) -> Result<BTreeMap<String, bool>> {
 /// # Errors
 /// As [`nodes_by_api`].
 pub fn read_nodes(host: &Host) -> Result<Value> {
+    read_api(host, "api/v1/nodes")
+}
+
+/// What a server's API answers to its administrator.
+///
+/// # Errors
+/// As [`nodes_by_api`].
+pub fn read_api(host: &Host, path: &str) -> Result<Value> {
     let file = |name: &str| std::fs::read_to_string(host.path("/var/lib/rancher/k3s/server/tls").join(name));
     let admin = ClientCertificate::new(&file("client-admin.crt")?, &Secret::new(file("client-admin.key")?));
-    let (net, url) = (Net::new(&paths::prefix(&host.lab)), "https://127.0.0.1:6443/api/v1/nodes");
+    let net = Net::new(&paths::prefix(&host.lab));
+    let url = format!("https://127.0.0.1:6443/{path}");
     let list =
-        wire::get_as(Credentials::Certificate(&admin), &net, Some(host.index), url, Duration::from_secs(4))?;
+        wire::get_as(Credentials::Certificate(&admin), &net, Some(host.index), &url, Duration::from_secs(4))?;
     Ok(serde_json::from_slice(&list)?)
 }
 

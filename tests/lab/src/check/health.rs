@@ -23,11 +23,21 @@ const MARGIN: Duration = Duration::from_secs(60);
 /// How long Kubernetes may take to notice that a host is off.
 const NODE_MONITOR_GRACE: Duration = Duration::from_secs(120);
 
+/// The times that the manual promises.
+const CHART_PATIENCE: Duration = Duration::from_secs(300);
+const MANIFEST_PATIENCE: Duration = Duration::from_secs(600);
+const HELM_JOBS: &str = "apis/batch/v1/jobs?labelSelector=helmcharts.helm.cattle.io/chart";
+const ADD_ONS: &str = "apis/k3s.cattle.io/v1/namespaces/kube-system/addons";
+
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
     NotReady(String),
     /// The host of this Node has no power.
     HostOff(String),
+    /// This Helm job has not succeeded.
+    ChartMissing(String),
+    /// k3s has tried this manifest, and has never applied it.
+    ManifestMissing(String),
 }
 
 impl Fault {
@@ -35,6 +45,8 @@ impl Fault {
         match self {
             Self::NotReady(_) => PATIENCE + MARGIN,
             Self::HostOff(_) => NODE_MONITOR_GRACE + PATIENCE + MARGIN,
+            Self::ChartMissing(_) => CHART_PATIENCE + MARGIN,
+            Self::ManifestMissing(_) => MANIFEST_PATIENCE + MARGIN,
         }
     }
 
@@ -42,6 +54,8 @@ impl Fault {
         match self {
             Self::NotReady(name) => format!("the Node {name} has not been Ready"),
             Self::HostOff(name) => format!("the host of the Node {name} has been off"),
+            Self::ChartMissing(name) => format!("the Job {name} has not succeeded"),
+            Self::ManifestMissing(name) => format!("k3s has not applied the manifest {name}"),
         }
     }
 }
@@ -114,7 +128,30 @@ fn look(server: &Host, hosts: &[Host]) -> Option<Look> {
         let mut namesakes = hosts.iter().filter(|host| host.name == name).peekable();
         namesakes.peek().is_some() && namesakes.all(|host| host.running().is_none())
     };
-    Some(Look { generation: status.node.generation, faults: list_faults(&nodes, is_off) })
+    let mut faults = list_faults(&nodes, is_off);
+    if server.real {
+        let read = |path| probe::read_api(server, path).unwrap_or_default();
+        faults.extend(list_uninstalled(&read(HELM_JOBS), &read(ADD_ONS), |file| server.path(file).exists()));
+    }
+    Some(Look { generation: status.node.generation, faults })
+}
+
+/// An Addon outlives its file, so it counts only if the server has that file.
+fn list_uninstalled(jobs: &Value, add_ons: &Value, has_file: impl Fn(&str) -> bool) -> Vec<Fault> {
+    let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
+    let unfinished = jobs["items"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|job| name(job).starts_with("helm-install-") && job["status"]["succeeded"].is_null());
+    let unapplied = add_ons["items"].as_array().into_iter().flatten().filter(|add_on| {
+        add_on["spec"]["checksum"].is_null() && add_on["spec"]["source"].as_str().is_some_and(&has_file)
+    });
+    unfinished
+        .map(name)
+        .map(Fault::ChartMissing)
+        .chain(unapplied.map(name).map(Fault::ManifestMissing))
+        .collect()
 }
 
 fn list_faults(nodes: &Value, is_off: impl Fn(&str) -> bool) -> BTreeSet<Fault> {
@@ -154,6 +191,22 @@ mod tests {
         assert!(!counts([Some(1); 3], 180));
         assert!(!counts([Some(1), None, Some(1)], 181));
         assert!(!counts([Some(1), Some(2), Some(2)], 181));
+    }
+
+    #[test]
+    fn a_chart_or_a_manifest_is_a_fault_until_it_is_installed_or_its_file_is_gone() {
+        let jobs = json!({ "items": [
+            { "metadata": { "name": "helm-install-done" }, "status": { "succeeded": 1 } },
+            { "metadata": { "name": "helm-install-shop" }, "status": { "active": 1 } },
+        ] });
+        let add_ons = json!({ "items": [
+            { "metadata": { "name": "done" }, "spec": { "source": "/here", "checksum": "ab" } },
+            { "metadata": { "name": "limits" }, "spec": { "source": "/here" } },
+            { "metadata": { "name": "removed" }, "spec": { "source": "/gone" } },
+        ] });
+        let expected =
+            [Fault::ChartMissing("helm-install-shop".into()), Fault::ManifestMissing("limits".into())];
+        assert_eq!(list_uninstalled(&jobs, &add_ons, |file| file == "/here"), expected);
     }
 
     #[test]

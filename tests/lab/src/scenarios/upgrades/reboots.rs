@@ -21,6 +21,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         operators,
     ),
     Scenario::new(
+        "reboot-shared-budget",
+        "two pods of one budget can run nowhere else: the reboot is held, and no other pod is evicted",
+        shared_budget,
+    ),
+    Scenario::new(
         "reboot-overdue",
         "an agent does not return from its reboot: an alarm, a free lock and no further reboot, also after Muster restarts",
         overdue,
@@ -75,9 +80,13 @@ fn start_pod(ctx: &Context, server: &Host, host: &Host, app: &str, mut labels: V
 }
 
 fn protect(server: &Host, pod: &str) -> Result<()> {
+    keep_one_of(server, pod, &json!({ "name": pod }))
+}
+
+fn keep_one_of(server: &Host, budget: &str, labels: &Value) -> Result<()> {
     let budget = json!({
-        "apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": { "name": pod },
-        "spec": { "minAvailable": 1, "selector": { "matchLabels": { "name": pod } } },
+        "apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": { "name": budget },
+        "spec": { "minAvailable": 1, "selector": { "matchLabels": labels } },
     });
     post(server, BUDGETS, &budget)
 }
@@ -179,6 +188,29 @@ fn operators(ctx: &mut Context) -> Result<()> {
     ctx.fact_seconds("rebooted_seconds", began);
     check_cordons()?;
     ctx.formed(&lab, &lab.hosts, 1, 60).map(drop)
+}
+
+fn shared_budget(ctx: &mut Context) -> Result<()> {
+    let settings = "[host]\nreboots = \"in-turn\"\n[healing]\ndrain-s = 10\n";
+    let lab = ctx.cluster().servers(1).agents(1).file("/etc/muster/conf.d/70-drains.toml", settings).up()?;
+    let find = |wanted| lab.hosts.iter().find(|host| role(host) == wanted).context("a role is missing");
+    let server = find("server")?;
+    let agent = find("agent")?;
+    let twins = json!({ "app": "twins" });
+    start_pod(ctx, server, agent, "bystander", json!({}))?;
+    start_pod(ctx, server, agent, "first", twins.clone())?;
+    start_pod(ctx, server, agent, "second", twins.clone())?;
+    keep_one_of(server, "twins", &twins)?;
+
+    agent.shell("touch /run/reboot-required")?;
+    let held = ctx.says(server, "reboot-held", 120)?;
+    ctx.fact("held", held.detail.to_string());
+
+    let mut pods = Vec::from_iter(pods_on(server, agent)?);
+    pods.sort();
+    let expected = ["bystander", "second"].map(|app| format!("{app}-{}", agent.name));
+    ensure!(pods == expected, "a reboot that cannot happen has left {pods:?}");
+    Ok(())
 }
 
 fn overdue(ctx: &mut Context) -> Result<()> {
