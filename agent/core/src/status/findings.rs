@@ -332,8 +332,11 @@ fn restarts_by_plan(status: &Status, name: &str) -> bool {
     let own = status.own_as_peer();
     let is_starting =
         status.peers.iter().chain([&own]).any(|peer| peer.name == name && peer.why == Rule::K3sStarting);
-    let is_planned = is_rolling_out(status) || status.queue.iter().any(QueueEntry::holds_lock);
-    is_starting && is_planned && status.paused().is_none()
+    // Only a server that serves knows the queue. It tells the others if no operation explains the start.
+    let knows_queue = status.node.role == Role::Server && status.phase == Phase::Serving;
+    let may_be_planned =
+        !knows_queue || is_rolling_out(status) || status.queue.iter().any(QueueEntry::holds_lock);
+    is_starting && may_be_planned && status.paused().is_none()
 }
 
 /// The first reason for which this machine itself needs an operator.

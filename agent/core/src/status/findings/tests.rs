@@ -466,3 +466,20 @@ fn a_network_plugin_gets_ten_minutes_to_install_before_an_operator_is_asked() {
         assert_eq!((fixed_by(599.0), fixed_by(600.0)), (FixedBy::Muster, FixedBy::You), "{phase}");
     }
 }
+
+#[test]
+fn only_a_machine_that_knows_the_queue_asks_for_an_operator_while_k3s_starts() {
+    let fixed_by = |role, phase| {
+        let mut status = Status { phase, since_seconds: 30.0, ..well() };
+        status.node.role = role;
+        status.peers[0].ready = Some(false);
+        status.peers[0].why = Rule::K3sStarting.to_string();
+        let mut found = Vec::new();
+        add_machine_findings(&status, &FindingContext::default(), &mut found);
+        found.iter().find(|finding| finding.why.rule == Rule::NodeNotReady).unwrap().fixed_by
+    };
+
+    assert_eq!(fixed_by(Role::Server, Phase::Serving), FixedBy::You);
+    assert_eq!(fixed_by(Role::Server, Phase::Degraded), FixedBy::Muster);
+    assert_eq!(fixed_by(Role::Agent, Phase::Serving), FixedBy::Muster);
+}
