@@ -77,11 +77,13 @@ impl<'a> Image<'a> {
         let kubelet = json!([self.kubelet_args.as_slice(), &own].concat());
         let apiserver = json!(crate::audit::list_apiserver_args());
         let seeds = json!(Vec::from_iter(machines.iter().map(Host::address)));
+        // A later file replaces a whole table, so this one must repeat the stack's flags.
+        let stack_flags = self.stack.map(Stack::format_server_flags).unwrap_or_default();
         let text = format!(
             "seeds = {seeds}\n[api]\nfloating-address = \"{ADDRESS}\"\n\
              [healing]\ngrace-s = {GRACE_SECONDS}\ndrain-s = {DRAIN_SECONDS}\n[host]\nreboots = \"in-turn\"\n\
              [k3s]\nsources = [\"{K3S_SOURCE}\", \"{NEXT_K3S_SOURCE}\"]\n\
-             [k3s.server-config]\nsecrets-encryption = true\nkubelet-arg = {kubelet}\nkube-apiserver-arg = {apiserver}\n\
+             [k3s.server-config]\n{stack_flags}secrets-encryption = true\nkubelet-arg = {kubelet}\nkube-apiserver-arg = {apiserver}\n\
              [k3s.agent-config]\nkubelet-arg = {kubelet}\n"
         );
         host.write(conf::DROP_IN, text)

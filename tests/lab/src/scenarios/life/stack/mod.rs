@@ -60,9 +60,10 @@ struct HostSettings {
 }
 
 #[derive(Debug, Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "kebab-case")]
 struct K3sSettings {
     disable: Vec<String>,
+    server_config: toml::Table,
 }
 
 #[derive(Debug)]
@@ -133,6 +134,11 @@ impl Stack {
 
     pub(super) fn has_service_lb(&self) -> bool {
         !self.settings.k3s.disable.iter().any(|add_on| add_on == "servicelb")
+    }
+
+    /// The lines of its `[k3s.server-config]`.
+    pub(super) fn format_server_flags(&self) -> String {
+        self.settings.k3s.server_config.iter().map(|(flag, value)| format!("{flag} = {value}\n")).collect()
     }
 
     pub(super) fn ingress_address(&self) -> &'static str {
