@@ -21,7 +21,7 @@ use muster_sys::edge::http::{ClientCertificate, Http, MutualTls, Trust};
 pub use self::config_file::Kubeconfig;
 use self::connection::{Endpoint, Login};
 pub use self::write::DeleteIf;
-pub(crate) use self::write::EvictionMode;
+pub(crate) use self::write::{EvictionMode, Pace};
 
 /// Knows where k3s keeps its data on this host.
 pub trait DataDirectory {

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use self::budgets::Budget;
 use self::operators::Operated;
-use crate::client::EvictionMode;
+use crate::client::{EvictionMode, Pace};
 use crate::error::{describe_refusal, parse_status};
 use crate::objects::{pod, to_unix};
 use crate::prelude::*;
@@ -147,7 +147,8 @@ impl KubeApi<'_> {
         kind: &Drain,
         timeout: Duration,
     ) -> Result<Vec<Pod>, KubeError> {
-        drain(&ApiNode { api: self, name, uid }, kind, timeout).await
+        let pace = if kind.stops_at_refusals() { Pace::Patient } else { Pace::Hurried };
+        drain(&ApiNode { api: self, name, uid, pace }, kind, timeout).await
     }
 }
 
@@ -155,6 +156,7 @@ struct ApiNode<'a> {
     api: &'a KubeApi<'a>,
     name: &'a str,
     uid: &'a str,
+    pace: Pace,
 }
 
 impl DrainedNode for ApiNode<'_> {
@@ -167,8 +169,8 @@ impl DrainedNode for ApiNode<'_> {
     }
 
     async fn evict(&self, pod: &Pod, mode: EvictionMode) -> Result<(), String> {
-        let answer =
-            self.api.request_eviction(&pod.namespace, &pod.name, DeleteIf::HasUid(&pod.uid), mode).await;
+        let condition = DeleteIf::HasUid(&pod.uid);
+        let answer = self.api.request_eviction(&pod.namespace, &pod.name, condition, mode, self.pace).await;
         let answer = answer.map_err(|error| chain(&error))?;
         let is_gone = answer.status == 404 && says_not_found(&answer.body);
         if matches!(answer.status, 200..=202) || is_gone {

@@ -74,3 +74,20 @@ fn a_command_can_use_one_client_in_several_runtimes() {
         assert_eq!(build_runtime().block_on(api.ready()), Known::Yes(true));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_eviction_is_not_abandoned_while_a_slow_api_may_still_finish_it() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let ca = Authority::new("cluster");
+    let data = Data(tempfile::tempdir().unwrap());
+    data.install(&ca, &ca);
+    let http = Http::new();
+    let api =
+        KubeApi::local(&http, K3sRole::Server, &data, silent.local_addr().unwrap()).required("").unwrap();
+
+    let began = tokio::time::Instant::now();
+    assert!(
+        api.request_eviction("n", "web", DeleteIf::Exists, EvictionMode::Real, Pace::Patient).await.is_err()
+    );
+    assert_eq!(began.elapsed().as_secs(), 30);
+}

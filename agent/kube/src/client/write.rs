@@ -14,6 +14,18 @@ use super::connection::{Endpoint, Request};
 use crate::objects::{MetaExt as _, Object as _};
 use crate::{Collection, KubeError, NodeInfo, refused, says_not_found};
 
+/// The API charges an eviction to its budget before it deletes the pod. If the client hangs up in between, the budget
+/// refuses every eviction for two minutes. This is as long as a webhook may take.
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Whether an eviction may keep those of the other pods waiting.
+#[derive(Clone, Copy)]
+pub(crate) enum Pace {
+    Patient,
+    /// The machine goes down in any case, or the caller is a step of the loop.
+    Hurried,
+}
+
 /// The condition of a deletion. The API answers 409 if it is not met.
 #[derive(Clone, Copy)]
 pub enum DeleteIf<'a> {
@@ -173,7 +185,9 @@ impl KubeApi<'_> {
 
     /// Evicts a pod, unless a disruption budget forbids it.
     pub async fn evict(&self, namespace: &str, name: &str) -> Result<(), KubeError> {
-        let answer = self.request_eviction(namespace, name, DeleteIf::Exists, EvictionMode::Real).await?;
+        let answer = self
+            .request_eviction(namespace, name, DeleteIf::Exists, EvictionMode::Real, Pace::Hurried)
+            .await?;
         accepted(answer, &format!("the eviction of pod {namespace}/{name}")).map(drop)
     }
 
@@ -184,6 +198,7 @@ impl KubeApi<'_> {
         name: &str,
         condition: DeleteIf<'_>,
         mode: EvictionMode,
+        pace: Pace,
     ) -> Result<HttpResponse, HttpError> {
         let eviction = json!({
             "apiVersion": "policy/v1", "kind": "Eviction",
@@ -193,6 +208,12 @@ impl KubeApi<'_> {
         let params = PostParams { dry_run: mode == EvictionMode::DryRun, ..PostParams::default() };
         let requests = Collection::<Pod>::within(namespace).requests;
         let body = eviction.to_string().into_bytes();
-        self.endpoint().send(requests.create_subresource("eviction", &url_encoded(name), &params, body)).await
+        let request = requests.create_subresource("eviction", &url_encoded(name), &params, body);
+        match (mode, pace) {
+            (EvictionMode::Real, Pace::Patient) => {
+                self.endpoint().send_within(EVICTION_TIMEOUT, request).await
+            }
+            _ => self.endpoint().send(request).await,
+        }
     }
 }
