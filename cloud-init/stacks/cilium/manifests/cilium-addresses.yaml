@@ -21,3 +21,6 @@ kind: CiliumL2AnnouncementPolicy
 metadata: { name: pools }
 spec:
   loadBalancerIPs: true
+  # A node hands its addresses over when Muster drains it. Otherwise they are down while it reboots.
+  nodeSelector:
+    matchExpressions: [{ key: muster.internal/cordoned, operator: DoesNotExist }]
