@@ -27,6 +27,8 @@ pub(crate) struct VitalsSeen {
     metrics: VecDeque<EtcdMetrics>,
     /// The essential workloads that lack pods, and since when.
     lacking: BTreeMap<UnreadyWorkload, Instant>,
+    /// Set while the lists fail. That time counts only if the pods turn out to be still missing.
+    unlisted_since: Option<Instant>,
     api_certificate_bytes: Option<u64>,
     /// Who manages the Plans of system-upgrade-controller, if the cluster has any.
     upgrade_plans: Option<UpgradePlans>,
@@ -52,7 +54,11 @@ impl VitalsSeen {
 
     /// Each workload keeps the time since which it lacks pods, even if the number of its pods changes.
     fn record_lacking(&mut self, now: Instant, found: Known<Vec<UnreadyWorkload>>) {
-        let Known::Yes(found) = found else { return };
+        let Known::Yes(found) = found else {
+            self.unlisted_since.get_or_insert(now);
+            return;
+        };
+        self.unlisted_since = None;
         let before = std::mem::take(&mut self.lacking);
         for workload in found {
             let is_same = |other: &UnreadyWorkload| {
@@ -110,7 +116,7 @@ impl VitalsSeen {
             namespace: Some(workload.namespace.clone()).filter(|namespace| namespace != SYSTEM_NAMESPACE),
             pods: workload.unready_pods,
             cause: workload.cause.clone(),
-            seconds: seconds_since(since),
+            seconds: (self.unlisted_since.unwrap_or(now) - *since).as_secs(),
         });
         // A component counts as idle only after two intervals, because it may have renewed since the last check.
         let idle = self
@@ -205,6 +211,9 @@ mod tests {
         seen.record_lease_renewal(at(110), COMPONENTS[0], None);
         let status = seen.status(at(200), &[]);
         assert_eq!((status.lacking.len(), status.idle.get(COMPONENTS[0])), (2, None));
+        assert_eq!(status.lacking[0].seconds, 100);
+        seen.record_lacking(at(300), Known::Yes(vec![lacks("deployment/a", 1)]));
+        assert_eq!(seen.status(at(300), &[]).lacking[0].seconds, 290);
     }
 
     #[test]
