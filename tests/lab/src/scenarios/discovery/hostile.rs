@@ -376,8 +376,9 @@ fn no_core(ctx: &mut Context, host: &Host) -> Result<()> {
     let abort = "pid=$(systemctl show -P MainPID muster.service); readlink /proc/$pid/cwd; kill -ABRT $pid; \
                  while [ -e /proc/$pid ]; do sleep 0.1; done";
     let place = host.shell(abort)?.trim().to_owned();
-    let result = host.journal(Some("muster.service"), &[])?;
-    ensure!(result.contains("ABRT"), "the agent did not die of SIGABRT");
+    ctx.until("the agent has died of SIGABRT", 10, || {
+        Ok(host.journal(Some("muster.service"), &[])?.contains("ABRT").then_some(()))
+    })?;
     let left: Vec<String> = cores(host)?.difference(&before).cloned().collect();
     ensure!(left.is_empty(), "the agent has left its memory in {}", left.join(", "));
     let planted = format!(

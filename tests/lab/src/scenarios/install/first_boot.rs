@@ -278,7 +278,7 @@ pub(super) fn bad(ctx: &mut Context) -> Result<()> {
     let source = replaced(&whole()?, "token-file = \"/etc/muster/token\"", unreachable)?;
     let texts = [
         [&text[..token], &text[after..]].concat(),
-        replaced(&text, TOKEN_LINE, "abcde")?,
+        replaced(&text, TOKEN_LINE, "zqxwy")?,
         whole()?.replace('\n', "\r\n"),
         // The same text twice, as a careless paste gives it.
         whole()?.repeat(2),
@@ -341,7 +341,7 @@ pub(crate) fn says(ctx: &mut Context, host: &Host, script: &str, rule: &str, wor
         let log = host.journal(Some(unit), &[])?;
         let line = log.lines().find(|line| line.contains(words));
         ensure!(line.is_some(), "the journal of {unit} on {} does not say `{words}`: {log}", host.name);
-        ensure!(!log.contains("abcde"), "the journal of {unit} on {} shows the refused token", host.name);
+        ensure!(!log.contains("zqxwy"), "the journal of {unit} on {} shows the refused token", host.name);
     }
     let kept = why.stdout.lines().nth(1).unwrap_or_default().trim().to_owned();
     ctx.fact(&format!("{}_why", host.name), kept);
