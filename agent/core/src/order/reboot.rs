@@ -68,6 +68,11 @@ pub fn read_receipt(status: &Status, nodes: &[RebootNode]) -> Receipt {
     let steps = Vec::from_iter(nodes.iter().map(|node| node.describe_step(&machines)));
     let id = OrderId::new(OrderKind::Reboot, Vec::from_iter(nodes.iter().map(|node| &*node.name)).join(","));
 
+    if !nodes.is_empty() && nodes.iter().all(|node| node.presence == Presence::Gone) {
+        let blocker = Blocker::new(Cause::Cancelled, "every Node that was to reboot has been deleted");
+        return Receipt { id, state: State::Refused(blocker), steps };
+    }
+
     let cancelled = Vec::from_iter(nodes.iter().filter(|node| node.is_cancelled()).map(|node| &*node.name));
     let is_unfinished = |step: &&Step| step.stage != Stage::Done && !cancelled.contains(&&*step.name);
     let unfinished = Vec::from_iter(steps.iter().filter(is_unfinished));

@@ -97,6 +97,12 @@ fn a_rolling_reboot_leaves_out_a_deleted_node() {
 }
 
 #[test]
+fn a_reboot_fails_if_none_of_its_nodes_is_left() {
+    let gone = RebootNode { presence: Presence::Gone, ..ordered_to_reboot() };
+    assert!(matches!(reboot::read_receipt(&testing::cluster(), &[gone]).state, State::Refused(_)));
+}
+
+#[test]
 fn an_agent_that_died_before_its_turn_ends_the_wait_after_all_other_reboots() {
     let mut status = testing::cluster();
     status.peers[AGENT].live = false;
