@@ -104,7 +104,7 @@ pub fn read_nodes(host: &Host) -> Result<Value> {
     read_api(host, "api/v1/nodes")
 }
 
-/// What a server's API answers to its administrator.
+/// Reads a path of a server's API with the admin certificate.
 ///
 /// # Errors
 /// As [`nodes_by_api`].

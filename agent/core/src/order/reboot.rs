@@ -7,7 +7,7 @@ use crate::gossip::Role;
 use crate::status::{Status, StatusPeer};
 use crate::types::{Rule, listed};
 
-/// What the list of Nodes says of a machine.
+/// The state of a machine's Node in the latest list.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Presence {
     #[default]

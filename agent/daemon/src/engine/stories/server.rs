@@ -151,7 +151,8 @@ impl Server {
         let runtime = build_runtime(self.script.clone());
         let assembled = runtime.block_on(async {
             self.script.set_clock(self.now);
-            let (loaded, list) = (load_settings(&*self.script), DriverList::new(Features::default()));
+            let loaded = load_settings(&*self.script);
+            let list = DriverList::new(Features::default());
             assemble(&loaded, &Flags::default(), &list, place_of("node1", address(1))).await
         });
         let (real, _) = assembled.ok()?;
