@@ -97,9 +97,8 @@ pub fn follow_reboots(
 
     let exists = |name: &&str| current_nodes.iter().flatten().any(|node| node.name == *name);
     let rebooted = Vec::from_iter(ordered.iter().map(|node| &*node.name).filter(exists));
-    let names = if rebooted.is_empty() { "no machine".to_owned() } else { listed(&rebooted) };
     Ok(answer.conclude(
-        &format!("Done: {names} rebooted."),
+        &format!("Done: {} rebooted.", listed(&rebooted)),
         "To see the progress: muster status. To stop: muster reboot --cancel",
     ))
 }
